@@ -9,10 +9,12 @@ mod projection;
 
 pub(crate) use ledger::record_start;
 
-use holdfast_driver_postgres::jobs::standby::{self, promote};
+use holdfast_core::{Result, fault};
+use holdfast_driver_postgres::{
+    config::standby,
+    jobs::standby::{self, promote},
+};
 use holdfast_engine::{
-    config::actions,
-    error::{AgentError, Result},
     job_context::{JobContext, Phase, succeeded},
     sources,
 };
@@ -41,11 +43,11 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
             check::run(context, name, drill, timeout).await?
         }
         Some(Action::BuildStandby(build)) => {
-            let section = actions::standby(config, &build.name, drill)?;
+            let section = standby(config, &build.name, drill)?;
             return standby::build(context, section, build).await;
         }
         Some(Action::Promote(promote)) => {
-            let section = actions::standby(config, &promote.name, drill)?;
+            let section = standby(config, &promote.name, drill)?;
             return promote::run(context, section, promote.force, timeout).await;
         }
         Some(Action::Preflight(preflight)) => {
@@ -53,8 +55,8 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
             return preflight::run(context, &preflight.steps).await;
         }
         None => {
-            return Err(AgentError::Invalid(
-                "this agent does not support that kind of step; upgrade it".into(),
+            return Err(fault::invalid(
+                "this agent does not support that kind of step; upgrade it",
             ));
         }
     };

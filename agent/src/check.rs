@@ -1,9 +1,9 @@
 //! Implements `run --check`: tests whether the agent would start with this configuration, on this host and as the
 //! current user. It changes nothing.
 
+use holdfast_core::Result;
 use holdfast_engine::{
     config::Config,
-    error::Result,
     state::{Layout, State},
 };
 use holdfast_net::{client::ClientTls, preflight, telemetry};
@@ -35,7 +35,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, format!("state_dir = '{}'", dir.path().display())).unwrap();
-        let error = check(&Config::load(&path).unwrap()).unwrap_err().to_string();
+        let error = check(&load_config(&path).unwrap()).unwrap_err().to_string();
         assert!(error.contains("holdfast-agent join"), "{error}");
     }
 }

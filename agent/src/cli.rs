@@ -6,6 +6,7 @@ use crate::{
     install_unit::Units,
     jobs,
     join::{Join, join, remove_token},
+    kinds::load_config,
     protect::{self, ProtectArgs},
     restore::{
         consent::{Consent, Scope},
@@ -13,14 +14,13 @@ use crate::{
     },
 };
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use holdfast_core::{HasKind as _, message, report};
+use holdfast_core::{HasKind as _, Result, fault, message, report};
 use holdfast_driver_postgres::{
     jobs::instant::{self, InstantCommand},
     source::wal,
 };
 use holdfast_engine::{
-    config::{Config, DEFAULT_SOCKET, STATE_DIR, drop_in},
-    error::{AgentError, Result},
+    config::{DEFAULT_SOCKET, STATE_DIR, drop_in},
     sqlite,
 };
 use std::{
@@ -248,16 +248,16 @@ pub fn main(version: &'static str) -> ExitCode {
             }
             result
         }
-        Err(error) => Err(AgentError::Internal(format!("start the runtime: {error}"))),
+        Err(error) => Err(fault::internal(format!("start the runtime: {error}"))),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             message!("holdfast-agent: {error}");
-            if let Some(hint) = error.hint() {
+            if let Some(hint) = error.hint.clone() {
                 message!("  next: {hint}");
             }
-            ExitCode::from(error.kind().exit_code())
+            ExitCode::from(error.kind.exit_code())
         }
     }
 }
@@ -309,7 +309,7 @@ async fn run_wal(command: WalCommand) -> u8 {
 
 /// Returns the directories passed to `--allow` that the existing configuration does not allow.
 fn disallowed_paths(request: &Join) -> Vec<String> {
-    let allowed = Config::load(&request.config)
+    let allowed = load_config(&request.config)
         .map(|config| config.allow)
         .unwrap_or_default();
     let disallowed = request
@@ -327,9 +327,7 @@ fn wrote_or_kept(is_new: bool) -> &'static str {
 
 async fn run(command: Command) -> Result<()> {
     match command {
-        Command::Wal(_) | Command::Sqlite(_) => {
-            Err(AgentError::Internal("this command is handled separately".into()))
-        }
+        Command::Wal(_) | Command::Sqlite(_) => Err(fault::internal("this command is handled separately")),
         Command::Join {
             token_file,
             name,
@@ -341,12 +339,11 @@ async fn run(command: Command) -> Result<()> {
             recover,
             scope,
         } => {
-            let absolute =
-                |path: PathBuf| std::path::absolute(&path).map_err(AgentError::io("resolve", &path));
+            let absolute = |path: PathBuf| std::path::absolute(&path).map_err(fault::io_at("resolve", &path));
             let allow = allow.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
             // An existing configuration determines where the agent looks for its identity. Use its state directory
             // unless `--state-dir` differs from the default.
-            let state_dir = match Config::load(&config) {
+            let state_dir = match load_config(&config) {
                 Ok(existing) if state_dir == Path::new(STATE_DIR) => existing.state_dir,
                 _ => state_dir,
             };
@@ -368,19 +365,19 @@ async fn run(command: Command) -> Result<()> {
             config,
             revoke: _,
         } => {
-            let state_dir = Config::load(&config)?.state_dir;
+            let state_dir = load_config(&config)?.state_dir;
             match recover {
                 Some(host) => allow_recovery(&Consent::new(&state_dir, host, scope)?),
                 None => Consent::revoke(&state_dir).map(|()| report("this host allows no recovery\n")),
             }
         }
         Command::AllowUndo(args) => args.run().map(|text| report(&text)),
-        Command::Instant(command) => instant::run(command).await,
+        Command::Instant(command) => instant::run(command, crate::kinds::tables()).await,
         Command::Protect(args) => protect::run(args).await,
         Command::Run {
             config, check: true, ..
         } => {
-            let loaded = Config::load(&config)?;
+            let loaded = load_config(&config)?;
             check_startup(&loaded)?;
             instant::warn_of_unfinished(&loaded, &config)?;
             report(&format!("{} is valid\n", config.display()));
@@ -392,7 +389,7 @@ async fn run(command: Command) -> Result<()> {
             restore_service,
         } => {
             daemon::run(
-                Config::load(&config)?,
+                load_config(&config)?,
                 &config,
                 restore_service.map(RestoreService::new),
             )
@@ -451,7 +448,8 @@ async fn run_join(
     }
     let file = drop_in::restores_file(&request.config);
     if !restore_to.is_empty()
-        && let Some(update) = drop_in::Update::prepare(&request.config, &file, restore_targets)?
+        && let Some(update) =
+            drop_in::Update::prepare(&request.config, crate::kinds::tables(), &file, restore_targets)?
     {
         update.write()?;
         output.push_str(&format!("wrote {}\n", file.display()));

@@ -11,7 +11,7 @@ use crate::{
     supervisor::Supervisor,
 };
 use holdfast_core::{
-    ErrorKind,
+    ErrorKind, Fault, Result, fault,
     limits::{DATE_CHECK, RECONNECT_PAUSE},
 };
 use holdfast_driver_postgres::{
@@ -23,19 +23,19 @@ use holdfast_driver_postgres::{
 };
 use holdfast_engine::{
     config::{Config, TestRestores},
-    error::{AgentError, Result},
     running::RunningAgent,
     state::State,
 };
 use holdfast_net::{
-    Fault,
     client::{ClientTls, ConnectOptions, Connection, connect},
     health,
     keys::TlsKey,
     metrics::Metrics,
     notify,
     retry::Backoff,
-    shutdown, telemetry,
+    shutdown,
+    status::from_status,
+    telemetry,
 };
 use holdfast_proto::v1::{
     AgentHello, AgentMessage, AskDiscovery, ControllerMessage, ReachReport, RenewRequest, agent_message,
@@ -299,7 +299,7 @@ async fn run_control_stream(
     let call = AgentServiceClient::new(connection)
         .control(ReceiverStream::new(messages))
         .await;
-    let mut stream = call?.into_inner();
+    let mut stream = call.map_err(from_status)?.into_inner();
     let agent = components.state.membership.name.clone();
     let scans = crate::discovery::start(Arc::clone(&settings.borrow()), agent, &outbox);
     let mut queues = archives.changes();
@@ -348,7 +348,7 @@ async fn run_control_stream(
                 }
                 continue;
             }
-            message = stream.message() => message?,
+            message = stream.message() => message.map_err(from_status)?,
         };
         match message {
             Some(message) => handle_message(message, components, &outbox, &scans),
@@ -475,14 +475,12 @@ async fn renew_if_due(state: &State, tls: &ClientTls) -> Result<()> {
     let response = AgentServiceClient::new(connection)
         .renew(request)
         .await
-        .map_err(Fault::from)?
+        .map_err(from_status)?
         .into_inner();
     let chain = response.chain_der.iter().map(|der| der.to_vec()).collect();
     let renewed = holdfast_net::pki::TlsIdentity::from_der_chain(chain, key)?;
     if renewed.identity() != state.tls()?.identity() {
-        return Err(AgentError::Invalid(
-            "the renewed certificate has a different name".into(),
-        ));
+        return Err(fault::invalid("the renewed certificate has a different name"));
     }
     state.save_tls(&renewed)?;
     tls.replace_certificate(&renewed)?;

@@ -1,8 +1,8 @@
 //! Implements `join --install-unit`, which installs the agent as a systemd service from the bundled unit files.
 
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     config::STATE_DIR,
-    error::{AgentError, Result},
     running::{SERVICE, UNIT_DIR},
 };
 use holdfast_net::durable;
@@ -42,7 +42,7 @@ impl Units {
     /// Checks that the units can be installed. It runs before the join, which cannot be repeated.
     pub fn prepare(config: &Path, state_dir: &Path) -> Result<Self> {
         let refuse = |reason: &str| {
-            Err(AgentError::Invalid(format!(
+            Err(fault::invalid(format!(
                 "--install-unit: {reason}; join without it, and install the units from deploy/systemd manually"
             )))
         };
@@ -52,7 +52,7 @@ impl Units {
         if !rustix::process::geteuid().is_root() || !sd_notify::booted().unwrap_or(false) {
             return refuse("this requires root on a host that runs systemd");
         }
-        let program = env::current_exe().map_err(AgentError::io("find", Path::new(PROGRAM)))?;
+        let program = env::current_exe().map_err(fault::io_at("find", Path::new(PROGRAM)))?;
         match program.to_str() {
             Some(path) if path.bytes().all(is_plain) => Ok(Self { program: path.into() }),
             _ => refuse("the path of this program contains characters that need escaping in a unit file"),
@@ -79,9 +79,9 @@ impl Units {
         }
         for arguments in [&["daemon-reload"][..], &["enable", "--now", SERVICE]] {
             let output = Command::new("systemctl").args(arguments).output();
-            let output = output.map_err(AgentError::io("run", Path::new("systemctl")))?;
+            let output = output.map_err(fault::io_at("run", Path::new("systemctl")))?;
             if !output.status.success() {
-                return Err(AgentError::Invalid(format!(
+                return Err(fault::invalid(format!(
                     "this host has joined, but `systemctl {}` failed: {}",
                     arguments.join(" "),
                     String::from_utf8_lossy(&output.stderr).trim()

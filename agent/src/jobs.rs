@@ -13,13 +13,12 @@ use crate::{
     restore::{history, service::RestoreService, test_restore},
 };
 use dispatch::{execute, source_of};
-use holdfast_core::{ErrorKind, JobId, SourceRef};
+use holdfast_core::{ErrorKind, JobId, SourceRef, fault};
 use holdfast_driver_postgres::jobs::standby::monitor::Standbys;
 use holdfast_engine::job_context::JobContext;
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
-    error::AgentError,
     job_context::{PROGRESS_INTERVAL, failed},
     limits::JobLimits,
     sources,
@@ -422,7 +421,7 @@ impl Jobs {
         if let Err(reason) = host_limits::from_wire(offer.limits.clone()) {
             return JobResult {
                 limits: Some(context.limits.in_force()),
-                ..failed(&AgentError::Invalid(format!("limits: {reason}")))
+                ..failed(&fault::invalid(format!("limits: {reason}")))
             };
         }
         let is_restore = matches!(
@@ -436,10 +435,9 @@ impl Jobs {
         );
         // `begins_restore` records the attempt, and returns false if it must not run again.
         if is_restore && !self.state.begins_restore(context.job, context.attempt) {
-            return failed(&AgentError::NotAllowed(
+            return failed(&fault::denied(
                 "this restore has already run and is not repeated, to protect data written since then. The \
-                 controller's state was probably rolled back. To restore again, start a new restore"
-                    .into(),
+                 controller's state was probably rolled back. To restore again, start a new restore",
             ));
         }
         if let Err(error) = actions::record_start(context, offer).await {

@@ -1,19 +1,20 @@
 //! Implements `join`, which exchanges a token for an identity and the vault's keys, and writes an initial
 //! configuration.
 
-use holdfast_core::{ErrorKind, Name};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    state::{Layout, Membership},
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result,
+    fault::{self, Origin},
 };
+use holdfast_engine::state::{Layout, Membership};
 use holdfast_net::{
-    Fault, Role,
+    Role,
     client::{ConnectOptions, are_loopback, connect_join},
     durable,
     keys::{SealingKey, TlsKey},
     pem,
     pki::TlsIdentity,
     retry::Backoff,
+    status::from_status,
     token::JoinToken,
 };
 use holdfast_proto::v1::{JoinRequest, JoinResponse, agent_service_client::AgentServiceClient};
@@ -47,7 +48,7 @@ pub(crate) async fn join(request: &Join, name: Option<&Name>) -> Result<(Members
     let name = agent_name(&token, name)?;
     let layout = Layout(&request.state_dir);
     if layout.membership().exists() {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "{} already contains an identity; to join again, move that directory away first",
             request.state_dir.display()
         )));
@@ -70,12 +71,12 @@ pub(crate) async fn join(request: &Join, name: Option<&Name>) -> Result<(Members
         Some(vault) => vault,
         None => {
             let vault_name = response.vault_name.parse::<Name>();
-            (keys.vault(), vault_name.map_err(AgentError::invalid)?)
+            (keys.vault(), vault_name.map_err(fault::invalid)?)
         }
     };
     if keys.vault() != vault {
-        return Err(AgentError::Invalid(
-            "the received keys do not belong to the token's vault".into(),
+        return Err(fault::invalid(
+            "the received keys do not belong to the token's vault",
         ));
     }
     let membership = Membership {
@@ -100,7 +101,7 @@ pub(crate) async fn join(request: &Join, name: Option<&Name>) -> Result<(Members
     )?;
     tls.save(&layout.tls())?;
     // Written last, because its presence shows that all other files exist.
-    let text = serde_json::to_vec_pretty(&membership).map_err(AgentError::internal)?;
+    let text = serde_json::to_vec_pretty(&membership).map_err(fault::internal)?;
     durable::write(&layout.membership(), &text, private)?;
     let written = write_config(request)?;
     Ok((membership, written))
@@ -116,7 +117,7 @@ fn agent_name(token: &JoinToken, requested: Option<&Name>) -> Result<Name> {
         (false, Some(_)) => format!("this is a single-use token for agent {name}; omit --name"),
         (true, None) => format!("this token is reusable; specify this host's name with --name {name}-NAME"),
     };
-    Err(AgentError::Invalid(reason))
+    Err(fault::invalid(reason))
 }
 
 /// Sends the join request, and retries if the connection breaks. The controllers accept only a few connections from
@@ -137,7 +138,7 @@ async fn send_join_request(
         .await
         .map_err(|error| explain_loopback(error.into(), token))?;
         let response = AgentServiceClient::new(connection).join(request.clone()).await;
-        let fault = match response.map_err(Fault::from) {
+        let fault = match response.map_err(from_status) {
             Ok(response) => return Ok((response.into_inner(), root)),
             Err(fault) => fault,
         };
@@ -150,7 +151,7 @@ async fn send_join_request(
             );
             return Err(Fault::new(fault.kind, text).with_hint(hint).into());
         }
-        has_lost_connection |= !fault.is_answer;
+        has_lost_connection |= fault.origin != Origin::Controller;
         if !backoff.retry_after(&fault).await {
             return Err(fault.into());
         }
@@ -213,7 +214,7 @@ fn write_config(request: &Join) -> Result<bool> {
         .filter(|parent| !parent.as_os_str().is_empty())
     {
         // A controller on the same host keeps its configuration in this directory too, and runs as another user.
-        holdfast_core::make_shared_dir(parent, 0o755).map_err(AgentError::io("create", parent))?;
+        holdfast_core::make_shared_dir(parent, 0o755).map_err(fault::io_at("create", parent))?;
     }
     durable::create(&request.config, text.as_bytes(), 0o644)?;
     Ok(true)

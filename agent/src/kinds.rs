@@ -1,16 +1,54 @@
 //! Selects the driver for each source kind that this agent supports. See
 //! `docs/design/adding-a-source.md`.
 
+use crate::check_config::CHECKS;
+use holdfast_core::Result;
+use holdfast_driver_postgres::config::CLUSTERS;
 use holdfast_engine::{
+    config::{AnyTable, Config, Tables},
     driver::AgentDriver,
-    error::Result,
+    job_context::JobContext,
     sources::{SourceKind, Work, unsupported},
 };
 use holdfast_restore::Snapshot;
+use std::{path::Path, sync::LazyLock};
 
 /// Returns the driver of a kind.
 pub(crate) fn driver(kind: &str) -> Result<&'static dyn AgentDriver> {
     holdfast_drivers::agent(kind).ok_or_else(|| unsupported(kind))
+}
+
+/// The tables of `agent.toml`.
+pub(crate) fn tables() -> Tables {
+    static TABLES: LazyLock<Vec<&dyn AnyTable>> = LazyLock::new(|| {
+        let of_kinds = drivers().into_iter().flat_map(AgentDriver::tables);
+        of_kinds.chain([&CHECKS as &dyn AnyTable]).collect()
+    });
+    &TABLES
+}
+
+/// Reads `agent.toml` and its drop-in files.
+pub fn load_config(path: &Path) -> Result<Config> {
+    Config::load(path, tables())
+}
+
+/// Whether a restore of this snapshot may create setuid programs, devices and file capabilities.
+///
+/// They grant nothing new if this host made the snapshot. The controllers accept a source's snapshots only from its
+/// agent, so the agent's name is normally enough; the signing key changes each time the agent joins. A PostgreSQL source
+/// also accepts snapshots from its members, so for such a source the signer must match too.
+pub(crate) fn restores_privileges(context: &JobContext, snapshot: &Snapshot) -> bool {
+    let root = &snapshot.root().clear;
+    let may_have_members = CLUSTERS
+        .of(&context.config)
+        .iter()
+        .any(|(name, cluster)| match &cluster.source {
+            Some(source) => *source == root.source,
+            None => *name == root.source.source,
+        });
+    let is_own = root.source.agent == context.state.membership.name
+        && (root.signer == context.state.signing.public() || !may_have_members);
+    is_own || context.config.restore_foreign_privileges
 }
 
 /// The drivers of all kinds.

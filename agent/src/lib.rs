@@ -5,13 +5,14 @@
 
 mod actions;
 mod check;
+mod check_config;
 pub mod cli;
 mod daemon;
 mod discovery;
 mod install_unit;
 mod jobs;
 mod join;
-mod kinds;
+pub mod kinds;
 mod on_change;
 mod protect;
 mod restore;

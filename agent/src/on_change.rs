@@ -7,11 +7,11 @@ mod subject;
 mod unchanged;
 
 use debounce::Debounce;
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
     driver::Watched,
-    error::{AgentError, Result},
     watcher::{Watcher, root_identities},
 };
 use holdfast_proto::v1::{UnchangedSource, WatchedSource, WatchedSources};
@@ -171,7 +171,7 @@ impl Running {
             .extend(snapshots.map(|path| path.to_string_lossy().into_owned()));
         blocking(move || {
             let delay = holdfast_policy::millis(&files.on_change)
-                .ok_or_else(|| AgentError::Invalid(format!("{:?} is not a duration", files.on_change)))?;
+                .ok_or_else(|| fault::invalid(format!("{:?} is not a duration", files.on_change)))?;
             Ok(Self {
                 // Record the identities first, so that a root that is replaced during the walk is noticed.
                 roots: root_identities(&files.roots),

@@ -10,13 +10,11 @@ mod recovered;
 pub(crate) use args::ProtectArgs;
 
 use args::Subject;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{
-        host::{Host, LocalHost},
-        record::Record,
-        withdrawal,
-    },
+use holdfast_core::{Result, fault};
+use holdfast_engine::setup::protect::{
+    host::{Host, LocalHost},
+    record::Record,
+    withdrawal,
 };
 
 /// Shows the plan, and runs it once it is confirmed.
@@ -30,15 +28,15 @@ pub(crate) async fn run(
     let (kind, service) = match subject {
         Subject::Service(kind, service) => (kind, service),
         Subject::Recovered(_) if allow_undo => {
-            return Err(AgentError::Invalid(
-                "omit --allow-undo, and then run `holdfast-agent allow-undo SOURCE`".into(),
+            return Err(fault::invalid(
+                "omit --allow-undo, and then run `holdfast-agent allow-undo SOURCE`",
             ));
         }
         Subject::Recovered(args) => return recovered::run(options, args.plan.as_ref()).await,
     };
     let setups = holdfast_drivers::setups();
     if options.undo {
-        let host = LocalHost::read(options, setups)?;
+        let host = LocalHost::read(options, setups, crate::kinds::tables())?;
         let plan = match withdrawal::pending(&host).await? {
             Some(plan) => plan,
             None => service.undo(&host).await?,
@@ -46,7 +44,7 @@ pub(crate) async fn run(
         let result = plan.confirm_and_run(&host.options).await;
         return result.and(allow_undo::withdraw(&host.options, &host.config, &host.records));
     }
-    let host = Host::open(options, setups).await?;
+    let host = Host::open(options, setups, crate::kinds::tables()).await?;
     let plan = service.plan(&host).await?;
     let result = plan.confirm_and_run(&host.options).await;
     // The set-up of a standby ends with an error while it waits for an approval, and is then not repeated.

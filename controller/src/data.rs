@@ -319,7 +319,7 @@ fn millis(duration: Duration) -> u64 {
 fn respond<T>(result: Result<T>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| {
         tracing::debug!(%error, "refused a data request");
-        to_status(&error)
+        to_status(error)
     })
 }
 

@@ -9,9 +9,9 @@ use crate::{
     catalog::{durable, model::ReplicaRecord},
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{ErrorKind, Fault, Name};
 use holdfast_net::{
-    Fault, Identity, Role,
+    Identity, Role,
     replacement::{PLAN_FILE, Plan, SecondaryStore},
 };
 use std::{

@@ -1,14 +1,12 @@
 //! Repeats the check of a `[check.NAME]` section until it passes. Errors contain no text from the response.
 
-use crate::restore::test_restore::drill::directory;
-use holdfast_core::count_of;
-use holdfast_driver_dump::restore::bin_dirs;
-use holdfast_engine::{
-    blocking::blocking,
-    config::actions::{self, CheckConfig, Target},
-    error::{AgentError, Result},
-    job_context::JobContext,
+use crate::{
+    check_config::{self, CheckConfig, Target},
+    restore::test_restore::drill::directory,
 };
+use holdfast_core::{Result, count_of, fault};
+use holdfast_driver_dump::restore::bin_dirs;
+use holdfast_engine::{blocking::blocking, config::actions::drill_location, job_context::JobContext};
 use holdfast_net::durable;
 use holdfast_restore::read::verify::CancelOnDrop;
 use reqwest::{Certificate, Url, redirect};
@@ -51,7 +49,7 @@ pub(super) async fn run(
     let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
     let has_passed = tokio::select! {
         finished = tokio::time::timeout(timeout, repeat) => finished.is_ok(),
-        () = context.cancelled() => return Err(AgentError::Interrupted("the job was cancelled".into())),
+        () = context.cancelled() => return Err(fault::interrupted("the job was cancelled")),
     };
     if has_passed {
         return Ok(format!(
@@ -63,18 +61,18 @@ pub(super) async fn run(
         "[check.{name}] did not pass within {} s: {last_failure}",
         timeout.as_secs_f64()
     );
-    Err(AgentError::timeout(message))
+    Err(fault::timeout(message))
 }
 
 /// Fails if the check could not run. It connects to nothing.
 pub(super) fn preflight(context: &JobContext, name: &str, drill: Option<&str>) -> Result<()> {
     let (section, target) = resolve_target(context, name, drill)?;
     for path in section.password_file.iter().chain(&section.tls_ca_file) {
-        std::fs::File::open(path).map_err(AgentError::io("open", path))?;
+        std::fs::File::open(path).map_err(fault::io_at("open", path))?;
     }
     if matches!(target, Target::Postgres(..)) && !bin_dirs().iter().any(|dir| dir.join("psql").is_file()) {
-        return Err(AgentError::Invalid(
-            "psql was not found; install the PostgreSQL client package".into(),
+        return Err(fault::invalid(
+            "psql was not found; install the PostgreSQL client package",
         ));
     }
     Ok(())
@@ -87,15 +85,15 @@ fn resolve_target<'c>(
     name: &str,
     drill: Option<&str>,
 ) -> Result<(&'c CheckConfig, Target)> {
-    let section = actions::check(&context.config, name, drill)?;
+    let section = check_config::check(&context.config, name, drill)?;
     // Ignore a missing `scratch` setting here: it matters only if the check's address refers to the drill's directory,
     // and then `target` fails.
-    let location = drill.and_then(|plan| actions::drill_location(&context.config, plan).ok());
+    let location = drill.and_then(|plan| drill_location(&context.config, plan).ok());
     let dir = location.map(|(scratch, plan)| directory::path(&scratch, &plan));
     let target = section.target(dir.as_deref().and_then(std::path::Path::to_str));
     Ok((
         section,
-        target.map_err(|reason| AgentError::Invalid(format!("[check.{name}]: {reason}")))?,
+        target.map_err(|reason| fault::invalid(format!("[check.{name}]: {reason}")))?,
     ))
 }
 

@@ -1,18 +1,18 @@
 //! Runs the command of an `[action.NAME]` section.
 
 use crate::restore::test_restore::drill::{access, directory};
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::{
         actions::{self, ActionConfig},
         commands::Interval,
     },
-    error::{AgentError, Result},
     job_context::JobContext,
 };
 use holdfast_net::durable;
 use holdfast_restore::{
-    command::{CommandError, Invocation, Isolation, Process},
+    command::{Invocation, Isolation, Process},
     scratch_processes::Mark,
 };
 use std::{
@@ -56,7 +56,7 @@ pub(super) async fn run(
                 None => {}
             }
             // The cleanup after a drill stops every process that has this mark.
-            invocation.mark(Mark::of(&dir).map_err(AgentError::io("inspect", &dir))?);
+            invocation.mark(Mark::of(&dir).map_err(fault::io_at("inspect", &dir))?);
             if let Some(isolation) = &mut invocation.isolation {
                 let variables = &mut isolation.env.0;
                 variables.insert("HOLDFAST_DRILL_DIR".into(), dir.display().to_string());
@@ -67,7 +67,7 @@ pub(super) async fn run(
         let process = Process::start_logged(&invocation, open_log(&log)?, &cancel)?;
         process.wait().map_err(|error| {
             let message = format!("{error}; its output is in {} on that host{hint}", log.display());
-            CommandError::new(error.kind, message).into()
+            fault::external(error.kind, message).into()
         })
     })
     .await?;
@@ -115,5 +115,5 @@ pub(super) fn open_log(path: &Path) -> Result<File> {
         .mode(durable::PRIVATE_FILE)
         .open(path);
     let emptied = opened.and_then(|file| file.set_len(0).map(|()| file));
-    emptied.map_err(AgentError::io("open", path))
+    emptied.map_err(fault::io_at("open", path))
 }

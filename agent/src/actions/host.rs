@@ -8,13 +8,8 @@ use crate::restore::{
         services::{self, systemctl},
     },
 };
-use holdfast_core::shell;
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-    job_context::JobContext,
-    running::RunningAgent,
-};
+use holdfast_core::{Fault, Result, fault, shell};
+use holdfast_engine::{blocking::blocking, job_context::JobContext, running::RunningAgent};
 use holdfast_net::durable;
 use holdfast_policy::host_recovery::{START_DATABASES, START_SERVICES, STOP};
 use holdfast_restore::command::{CommandLine, Invocation, Process};
@@ -37,7 +32,7 @@ pub(super) async fn run(context: &JobContext, name: &str, timeout: Option<Durati
         }
         (START_SERVICES, Stage::Started) => blocking(move || start_services(&consent)).await,
         (_, Stage::Started) => protect(context, name, timeout).await,
-        _ => Err(AgentError::conflict(
+        _ => Err(fault::conflict(
             "the earlier steps of the recovery have not run on this host",
         )),
     }
@@ -115,12 +110,12 @@ fn start_databases(mut consent: Consent) -> Result<String> {
                 format!("the server in {dir} runs without a service, so it does not start at boot")
             }
             (Some(unit), false) => {
-                return Err(AgentError::conflict(format!(
+                return Err(fault::conflict(format!(
                     "no server runs in {dir}; see: journalctl -u {unit}"
                 )));
             }
             (None, false) => {
-                return Err(AgentError::conflict(format!(
+                return Err(fault::conflict(format!(
                     "no service was found for {dir}; start its server"
                 )));
             }
@@ -175,22 +170,22 @@ fn start_services(consent: &Consent) -> Result<String> {
     if problems.is_empty() {
         return Ok(format!("started {}", list(units)));
     }
-    Err(AgentError::conflict(problems.join("; ")))
+    Err(fault::conflict(problems.join("; ")))
 }
 
 /// Runs `protect recovered`, which allows only the data that this host has restored.
 async fn protect(context: &JobContext, name: &str, timeout: Option<Duration>) -> Result<String> {
     let state_dir = context.config.state_dir.clone();
     let agent = RunningAgent::find(&state_dir)
-        .ok_or_else(|| AgentError::conflict("the agent was not found; restart it"))?;
-    let program = std::env::current_exe().map_err(AgentError::io("find", Path::new("holdfast-agent")))?;
+        .ok_or_else(|| fault::conflict("the agent was not found; restart it"))?;
+    let program = std::env::current_exe().map_err(fault::io_at("find", Path::new("holdfast-agent")))?;
     let [program, config] = [program, agent.config].map(|path| shell::quoted(&path.to_string_lossy()));
     let invocation = Invocation {
         label: "`holdfast-agent protect recovered`".into(),
         line: CommandLine::script(&format!(
             "exec {program} protect recovered --yes --config {config}"
         ))
-        .map_err(AgentError::internal)?,
+        .map_err(fault::internal)?,
         working_dir: Some("/".into()),
         timeout,
         isolation: None,
@@ -206,7 +201,7 @@ async fn protect(context: &JobContext, name: &str, timeout: Option<Duration>) ->
                 || error.to_string(),
                 |start| Vec::from_iter(output[start..].split_whitespace()).join(" "),
             );
-            return Err(AgentError::fault(
+            return Err(Fault::new(
                 error.kind,
                 format!("the data is restored, but see {}: {problems}", log.display()),
             ));

@@ -1,11 +1,7 @@
 //! Records each job that must not run twice before it starts. The record outlasts restarts and catalog rollbacks.
 
-use holdfast_core::JobId;
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-    job_context::JobContext,
-};
+use holdfast_core::{JobId, Result, fault};
+use holdfast_engine::{blocking::blocking, job_context::JobContext};
 use holdfast_net::durable;
 use holdfast_proto::v1::{JobOffer, action_work::Action, job_offer::Work};
 use std::{fs, path::Path};
@@ -31,11 +27,10 @@ pub(crate) async fn record_start(context: &JobContext, offer: &JobOffer) -> Resu
 
 fn record(dir: &Path, job: JobId) -> Result<()> {
     let path = dir.join(job.to_string());
-    if path.try_exists().map_err(AgentError::io("inspect", &path))? {
-        return Err(AgentError::NotAllowed(
+    if path.try_exists().map_err(fault::io_at("inspect", &path))? {
+        return Err(fault::denied(
             "this step has already started once on this host and is not repeated; check its effect, then retry or \
-             skip it"
-                .into(),
+             skip it",
         ));
     }
     durable::create_private_dir(dir)?;

@@ -14,8 +14,9 @@ use super::{
     projection::{Overlap, Projection},
 };
 use crate::restore::{by_kind, consent::Consent, job};
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SnapshotId, fault};
 use holdfast_driver_postgres::{
+    config::standby,
     jobs::{
         cluster,
         standby::{self, promote},
@@ -25,8 +26,7 @@ use holdfast_driver_postgres::{
 use holdfast_engine::{
     blocking::blocking,
     config::actions,
-    error::{AgentError, Result, error_with_hint},
-    job_context::{JobContext, succeeded},
+    job_context::{JobContext, or_interruption, succeeded},
     restore_job::{self, OpenSnapshot, allowed_targets, check_target},
     sources::finding,
 };
@@ -40,7 +40,7 @@ use holdfast_proto::v1::{
     SourceRestoreSpec, StepRequirement, action_work::Action, step_requirement::Work,
 };
 use holdfast_restore::{
-    Owners, Snapshot,
+    Owners, RestoreError, Snapshot,
     endpoint::Endpoint,
     restorer::{ABSENT_DIR, TRIAL_WARNING},
 };
@@ -65,19 +65,19 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
     let (mut findings, mut warnings) = (Vec::new(), Vec::new());
     for step in steps {
         if context.is_cancelled() {
-            return Err(AgentError::Interrupted("the job was cancelled".into()));
+            return Err(fault::interrupted("the job was cancelled"));
         }
         let outcome = match preflight.recovery.clone() {
             Some(consent) => Box::pin(preflight.check_recovery_step(step, consent)).await,
             None => preflight.check_step(step).await,
         };
-        match outcome.map_err(AgentError::or_interruption) {
+        match outcome.map_err(or_interruption) {
             Ok(()) => {}
             // An unreachable controller is not a problem of the step.
-            Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
+            Err(error) if error.kind == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
                 // Hide the placeholder directory that `absent_target` adds to paths.
-                let text = error.to_string().replace(&format!("/{ABSENT_DIR}"), "");
+                let text = error.message_with_hint().replace(&format!("/{ABSENT_DIR}"), "");
                 // If the dry run with an empty target failed with the same error, the target's content is not the
                 // cause. Report the error once, as a failure rather than an obstacle.
                 preflight.obstacles.retain(|obstacle| *obstacle != text);
@@ -173,7 +173,7 @@ impl Preflight<'_> {
             Some(Action::Check(name)) => check::preflight(context, name, drill),
             Some(Action::BuildStandby(build)) => self.check_standby_build(build, drill, bytes).await,
             Some(Action::Promote(promote)) => {
-                let section = actions::standby(&context.config, &promote.name, drill)?;
+                let section = standby(&context.config, &promote.name, drill)?;
                 if self.built_standbys.contains(&promote.name) {
                     return Ok(());
                 }
@@ -256,15 +256,13 @@ impl Preflight<'_> {
                 self.warnings.extend(notes.map(|note| note.why));
             }
             // An earlier step may start or prepare the server, but it repairs neither `agent.toml` nor the snapshot.
-            Err(AgentError::Remote(fault))
-                if !matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::Interrupted) =>
-            {
+            Err(fault) if is_about_target(&fault) => {
                 if fault.kind.is_transient() {
                     // Open the snapshot again to tell the causes apart: this fails if the controllers are unreachable,
                     // and succeeds if only the target server is.
                     self.open(&spec.snapshot).await?;
                 }
-                self.obstacles.push(fault.to_string());
+                self.obstacles.push(fault.message_with_hint());
             }
             Err(error) => return Err(error),
         }
@@ -277,9 +275,8 @@ impl Preflight<'_> {
     async fn check_cluster_restore(&mut self, spec: &ClusterRestoreSpec, bytes: u64) -> Result<()> {
         check_target(Path::new(&spec.target), &allowed_targets(self.context))?;
         let opened = self.open(&spec.snapshot).await?;
-        let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
-        let backup =
-            backup.ok_or_else(|| AgentError::Invalid("the snapshot is not a PostgreSQL backup".into()))?;
+        let backup = Backup::find(&opened.snapshot).await?;
+        let backup = backup.ok_or_else(|| fault::invalid("the snapshot is not a PostgreSQL backup"))?;
         let source = &opened.snapshot.root().clear.source;
         let request = cluster::build_request(
             self.context,
@@ -293,7 +290,7 @@ impl Preflight<'_> {
         self.check_data_directory(&opened, &backup, request.clone(), &spec.tablespaces, bytes)
             .await?;
         if spec.instant {
-            blocking(|| postgres::instant::check_mount().map_err(error_with_hint)).await?;
+            blocking(|| postgres::instant::check_mount().map_err(Fault::from)).await?;
         }
         if spec.start {
             check_server_programs(&backup).await?;
@@ -315,7 +312,7 @@ impl Preflight<'_> {
         bytes: u64,
     ) -> Result<()> {
         self.built_standbys.insert(build.name.clone());
-        let section = actions::standby(&self.context.config, &build.name, drill)?;
+        let section = standby(&self.context.config, &build.name, drill)?;
         let (opened, backup) = standby::open(self.context, section, &build.snapshot).await?;
         check_server_programs(&backup).await?;
         let is_running = standby::is_already_running(section).await;
@@ -344,14 +341,13 @@ impl Preflight<'_> {
         tablespace_mappings: &[String],
         bytes: u64,
     ) -> Result<()> {
-        let tablespaces =
-            postgres::tablespace_targets(backup, tablespace_mappings).map_err(error_with_hint)?;
+        let tablespaces = postgres::tablespace_targets(backup, tablespace_mappings)?;
         let dirs: Vec<&Path> = (tablespaces.iter().map(|tablespace| tablespace.dir.as_path()))
             .chain([request.dir.as_path()])
             .collect();
         for tablespace in &tablespaces {
             check_target(&tablespace.dir, &allowed_targets(self.context))
-                .map_err(|error| AgentError::Invalid(format!("tablespace {}: {error}", tablespace.name)))?;
+                .map_err(|error| fault::invalid(format!("tablespace {}: {error}", tablespace.name)))?;
         }
         for dir in &dirs {
             self.check_overlap(dir).await?;
@@ -391,7 +387,7 @@ impl Preflight<'_> {
             owners: Owners::ByName,
             is_provided: Box::new(self.projection.coverage()),
         };
-        let mut report = (postgres::try_start(snapshot, backup, trial).await).map_err(error_with_hint)?;
+        let mut report = (postgres::try_start(snapshot, backup, trial).await)?;
         if !report.log.is_empty() {
             tracing::warn!(server_log = report.log, "the trial start of PostgreSQL failed");
         }
@@ -411,10 +407,7 @@ impl Preflight<'_> {
     /// the target.
     fn record_if_obstacle<T>(&mut self, outcome: &Result<T>) -> bool {
         let kinds = [ErrorKind::Conflict, ErrorKind::NoSpace];
-        let obstacle = outcome
-            .as_ref()
-            .err()
-            .filter(|error| kinds.contains(&error.kind()));
+        let obstacle = outcome.as_ref().err().filter(|error| kinds.contains(&error.kind));
         self.obstacles.extend(obstacle.map(ToString::to_string));
         obstacle.is_some()
     }
@@ -431,7 +424,7 @@ impl Preflight<'_> {
 
     /// Opens a snapshot. Fails if the agent cannot read it or lacks its keys.
     async fn open(&self, snapshot: &[u8]) -> Result<OpenSnapshot> {
-        let id = SnapshotId::try_from(snapshot).map_err(AgentError::invalid)?;
+        let id = SnapshotId::try_from(snapshot).map_err(fault::invalid)?;
         restore_job::open(self.context, id).await
     }
 }
@@ -442,7 +435,7 @@ fn require_complete(outcome: Result<JobResult>) -> Result<JobResult> {
     if result.error.is_empty() {
         return Ok(result);
     }
-    Err(AgentError::conflict(result.error))
+    Err(fault::conflict(result.error))
 }
 
 /// Returns a nonexistent path below `dir`, which a dry run treats like `dir` after it has been emptied.
@@ -456,6 +449,15 @@ async fn check_server_programs(backup: &Backup) -> Result<()> {
     blocking(move || promote::installed_programs_dir(major, current_user).map(drop)).await
 }
 
-fn unsupported() -> AgentError {
-    AgentError::Invalid("this agent does not support that kind of step; upgrade it".into())
+fn unsupported() -> Fault {
+    fault::invalid("this agent does not support that kind of step; upgrade it")
+}
+
+/// Whether the dry run of a restore into a server failed because of that server.
+fn is_about_target(fault: &Fault) -> bool {
+    match fault.kind {
+        ErrorKind::Corrupt | ErrorKind::Interrupted => false,
+        ErrorKind::Invalid | ErrorKind::Denied => fault.downcast::<RestoreError>().is_some(),
+        _ => true,
+    }
 }

@@ -1,8 +1,7 @@
 //! Predicts the data that the earlier steps of a recovery plan will have written to this host. The dry run of a single
 //! restore cannot see that data.
 
-use holdfast_core::{ErrorKind, HasKind as _, format_size};
-use holdfast_engine::error::{AgentError, Result, error_with_hint};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault, format_size};
 use holdfast_proto::v1::RestoreSpec;
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
@@ -112,14 +111,14 @@ impl Projection {
         let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
         let device = existing
             .metadata()
-            .map_err(AgentError::io("inspect", existing))?
+            .map_err(fault::io_at("inspect", existing))?
             .dev();
-        let space = rustix::fs::statvfs(existing).map_err(AgentError::io("inspect", existing))?;
+        let space = rustix::fs::statvfs(existing).map_err(fault::io_at("inspect", existing))?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         let needed = bytes.saturating_add(self.reserved.get(&device).copied().unwrap_or(0));
         // Some network file systems report no size.
         if bytes > 0 && space.f_blocks > 0 && needed > free {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "the plan needs {} on the file system of {}, but only {} is free; free some space",
                 format_size(needed),
                 dir.display(),
@@ -141,11 +140,11 @@ async fn has_content(snapshot: &Snapshot, path: &Path) -> Result<bool> {
     let path = path.as_os_str().as_bytes();
     match snapshot.lookup(path).await {
         Ok(found) if matches!(found.entry.kind, EntryKind::Dir { .. }) => {
-            Ok(!snapshot.list(path).await.map_err(error_with_hint)?.is_empty())
+            Ok(!snapshot.list(path).await?.is_empty())
         }
         Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error_with_hint(error)),
+        Err(error) => Err(Fault::from(error)),
     }
 }
 

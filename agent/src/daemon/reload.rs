@@ -1,8 +1,8 @@
 //! Applies `agent.toml` to the running agent on `SIGHUP`, and reports the settings that could not be applied.
 
-use crate::jobs::Jobs;
+use crate::{jobs::Jobs, kinds::load_config};
 use holdfast_driver_postgres::source::wal::{Archives, Socket};
-use holdfast_engine::{config::Config, running::RunningAgent, state::State};
+use holdfast_engine::{running::RunningAgent, state::State};
 use std::{path::PathBuf, sync::Arc};
 use tokio::signal::unix::Signal;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ impl Reloader {
 
     /// Reloads the configuration. Returns the problems that put the host's sources at risk.
     async fn reload(&mut self) -> Vec<String> {
-        let new = match Config::load(&self.path) {
+        let new = match load_config(&self.path) {
             Ok(new) => new,
             Err(error) => {
                 tracing::error!(%error, "cannot reload the configuration; the agent keeps running, but would not start with this file");

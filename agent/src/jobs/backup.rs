@@ -1,12 +1,13 @@
 //! Runs one backup: opens a session, captures the source with the engine, builds the root object and commits it.
 
 use crate::kinds;
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, UnixMillis, limits};
+use holdfast_core::{
+    ChunkId, ErrorKind, Fault, HasKind as _, Name, Result, SnapshotId, SourceRef, UnixMillis, fault, limits,
+};
 use holdfast_driver_files::source::live::changed_files_note;
 use holdfast_engine::{
     engine::Outcome,
-    error::{AgentError, Result},
-    job_context::{JobContext, Phase, succeeded},
+    job_context::{JobContext, Phase, or_interruption, succeeded},
     journal::wire,
     lease,
     remote::data_client,
@@ -16,13 +17,12 @@ use holdfast_engine::{
         measures,
     },
 };
-use holdfast_net::{Fault, client::Connection, retry::Backoff};
+use holdfast_net::{client::Connection, retry::Backoff, status::from_status};
 use holdfast_proto::v1::{
     CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
     RunStats, StreamPosition,
 };
 use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
-use holdfast_restore::command::CommandError;
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::Ordering},
@@ -68,17 +68,14 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
     // connections, because the hook may take long.
     let section = section_of(&context.config, &context.state, source);
     if section.is_some_and(|section| section.pre.is_some()) {
-        context
-            .connect_data()
-            .await
-            .map_err(AgentError::or_interruption)?;
+        context.connect_data().await.map_err(or_interruption)?;
         context.outage.record(false);
     }
     context.trace.phase("pre-hook");
     let pre_hook_result = hooks.run_pre(&context.cancel).await;
     let mut backup = Box::pin(async {
         pre_hook_result?;
-        backup.await.map_err(AgentError::or_interruption)
+        backup.await.map_err(or_interruption)
     });
     // Run the backup, but cancel it if it reaches a limit that the hooks impose. `limit_error` then gives the reason.
     // `finished` is `None` if the backup was cancelled but did not end within the grace period.
@@ -115,7 +112,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         // A post-hook that cannot be started has already failed the backup with this message.
         (Err(error), Err(post)) if error.to_string() == post.to_string() => Err(error),
         (Err(error), Err(post)) => {
-            Err(CommandError::new(error.kind(), format!("{error}; in addition, {post}")).into())
+            Err(fault::external(error.kind, format!("{error}; in addition, {post}")).into())
         }
     }
 }
@@ -124,7 +121,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
 fn open_source(context: &JobContext, source: &SourceRef, work: Work) -> Result<Box<dyn SourceKind>> {
     let hooks = Hooks::of(&context.config, &context.state, source);
     if hooks.is_some_and(|hooks| hooks.has_snapshots()) && !kinds::driver(work.kind())?.reads_trees() {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "`read_from` applies only to files, volumes and claims; remove it from the hooks of {source} in agent.toml"
         )));
     }
@@ -135,9 +132,9 @@ fn open_source(context: &JobContext, source: &SourceRef, work: Work) -> Result<B
 fn status_for_post_hook(
     context: &JobContext,
     committed: Option<&BackupOutcome>,
-    error: Option<&AgentError>,
+    error: Option<&Fault>,
 ) -> &'static str {
-    match (committed, error.map(AgentError::kind)) {
+    match (committed, error.map(|fault| fault.kind)) {
         (Some(outcome), _) if outcome.partial => "partial",
         (Some(_), _) => "succeeded",
         (None, Some(ErrorKind::Timeout)) => "failed",
@@ -231,7 +228,7 @@ async fn open_session(
             .await
         {
             Ok(response) => return Ok(response.into_inner()),
-            Err(status) => Fault::from(status),
+            Err(status) => from_status(&status),
         };
         context.outage.record(fault.kind.is_transient());
         let can_retry = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
@@ -295,9 +292,7 @@ impl BackupRun<'_> {
             // After a cancellation, the post-hook may already have run, so the last reads may be inconsistent with the
             // earlier ones. Do not commit them.
             if self.context.is_cancelled() {
-                return Err(AgentError::Interrupted(
-                    "the job was cancelled or its lease expired".into(),
-                ));
+                return Err(fault::interrupted("the job was cancelled or its lease expired"));
             }
             self.context.set_phase(Phase::Commit);
             tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
@@ -342,7 +337,7 @@ impl BackupRun<'_> {
             stats.bytes_stored.store(sent.bytes_stored, Ordering::Relaxed);
             stats.packs.store(sent.packs, Ordering::Relaxed);
         }
-        Err(AgentError::fault(
+        Err(Fault::new(
             ErrorKind::Internal,
             format!(
                 "the controllers still lack chunks after {} passes",
@@ -374,9 +369,7 @@ impl BackupRun<'_> {
             &self.context.state.keys_for(self.source),
         )?;
         if root.clear.source != *self.source {
-            return Err(AgentError::Invalid(
-                "the parent snapshot is of another source".into(),
-            ));
+            return Err(fault::invalid("the parent snapshot is of another source"));
         }
         let hash = Root::hash(&self.session.parent_root);
         Ok(Some(Parent { root, hash }))
@@ -392,7 +385,7 @@ impl BackupRun<'_> {
         started: Instant,
     ) -> Result<Vec<u8>> {
         let keys = &self.context.state.keys_for(self.source);
-        let snapshot = SnapshotId::try_from(&self.session.snapshot[..]).map_err(AgentError::internal)?;
+        let snapshot = SnapshotId::try_from(&self.session.snapshot[..]).map_err(fault::internal)?;
         let elapsed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let clear = RootClear {
             vault: keys.vault(),
@@ -471,7 +464,7 @@ impl BackupRun<'_> {
                 .await
             {
                 Ok(response) => break response.into_inner(),
-                Err(status) => Fault::from(status),
+                Err(status) => from_status(&status),
             };
             if self.context.is_cancelled() || !backoff.retry_after(&fault).await {
                 return Err(fault.into());
@@ -483,7 +476,7 @@ impl BackupRun<'_> {
                 ids.iter().copied().map(ChunkId).collect(),
             ));
         }
-        let id = SnapshotId::try_from(&response.snapshot[..]).map_err(AgentError::internal)?;
+        let id = SnapshotId::try_from(&response.snapshot[..]).map_err(fault::internal)?;
         Ok(CommitOutcome::Committed(id))
     }
 
@@ -498,7 +491,7 @@ impl BackupRun<'_> {
             .close_session(request)
             .await
         {
-            tracing::debug!(error = %Fault::from(status), "the session could not be closed; its lease will end");
+            tracing::debug!(error = %from_status(&status), "the session could not be closed; its lease will end");
         }
     }
 }

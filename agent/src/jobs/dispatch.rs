@@ -5,11 +5,10 @@ use crate::{
     actions,
     restore::{by_kind, host, job, test_restore},
 };
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_driver_postgres::jobs::cluster;
 use holdfast_engine::{
-    error::{AgentError, Result},
-    job_context::{JobContext, failed},
+    job_context::{JobContext, failed, or_interruption},
     sources::{self, Work},
 };
 use holdfast_proto::v1::{BackupWork, JobOffer, JobResult, job_offer};
@@ -61,7 +60,7 @@ async fn dispatch(
             let _guard = source_lock.lock().await;
             tracing::info!(%source, "backup started");
             let outcome = backup::run(context, &source, work).await;
-            outcome.map(backup_result).map_err(AgentError::or_interruption)
+            outcome.map(backup_result).map_err(or_interruption)
         }
         Some(Kind::Restore(spec) | Kind::RestoreWithOptions(spec)) => {
             job::run(context, &source_of(offer)?, spec).await
@@ -82,8 +81,8 @@ async fn dispatch(
         Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) => {
             test_restore::run(context, &source_of(offer)?, work).await
         }
-        None => Err(AgentError::Invalid(
-            "this agent does not support that kind of job; upgrade it".into(),
+        None => Err(fault::invalid(
+            "this agent does not support that kind of job; upgrade it",
         )),
     }
 }
@@ -111,7 +110,7 @@ fn backup_work(work: &BackupWork) -> Result<Work> {
 
 pub(super) fn source_of(offer: &JobOffer) -> Result<SourceRef> {
     let source = offer.source.clone().unwrap_or_default();
-    let parse = |text: &str| text.parse().map_err(AgentError::invalid);
+    let parse = |text: &str| text.parse().map_err(fault::invalid);
     Ok(SourceRef {
         agent: parse(&source.agent)?,
         source: parse(&source.source)?,

@@ -1,10 +1,7 @@
 //! Runs automatic test restores at the lowest CPU and I/O priority.
 
-use holdfast_engine::{
-    error::{AgentError, Result},
-    limits::lower_thread_priority,
-    resources::cgroup::Groups,
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::{limits::lower_thread_priority, resources::cgroup::Groups};
 use std::thread;
 use tokio::{runtime::Builder, sync::oneshot};
 use tracing::Instrument as _;
@@ -30,14 +27,14 @@ pub(super) async fn run<T: Send + 'static>(
             .build();
         let _ = match runtime {
             Ok(runtime) => sender.send(runtime.block_on(work)),
-            Err(error) => sender.send(Err(AgentError::internal(error))),
+            Err(error) => sender.send(Err(fault::internal(error))),
         };
     };
     thread::Builder::new()
         .name(THREAD_NAME.into())
         .spawn(run)
-        .map_err(AgentError::internal)?;
-    outcome.await.map_err(AgentError::internal)?
+        .map_err(fault::internal)?;
+    outcome.await.map_err(fault::internal)?
 }
 
 /// Makes a restore process yield to other services, because a thread's priority applies only within its control group.

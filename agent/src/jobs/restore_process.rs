@@ -3,6 +3,7 @@
 
 use crate::{
     jobs::{dispatch, low_priority, slots::Class},
+    kinds::load_config,
     restore::{
         service::{
             protocol::{JobRequest, Request, receive, send},
@@ -11,11 +12,10 @@ use crate::{
         test_restore,
     },
 };
-use holdfast_core::JobId;
+use holdfast_core::{JobId, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
-    error::{AgentError, Result},
     job_context::{self, JobContext, PROGRESS_INTERVAL, succeeded},
     state::State,
 };
@@ -44,7 +44,7 @@ const QUEUED_UPDATES_MAX: usize = 8;
 /// Serves one request. A failed job is reported to the agent and is not an error of this process.
 pub async fn serve(config: &Path) -> Result<()> {
     let connection = stdin_connection()?;
-    let config = Config::load(config);
+    let config = load_config(config);
     let telemetry = config.as_ref().map(|config| config.telemetry.clone());
     let guard = telemetry::init_service(&telemetry.unwrap_or_default(), "holdfast-agent")?;
     let stop = shutdown::on_signals()?;
@@ -58,7 +58,7 @@ pub async fn serve(config: &Path) -> Result<()> {
 /// Returns the connection on standard input.
 fn stdin_connection() -> Result<UnixStream> {
     let not_a_connection = |error: io::Error| {
-        AgentError::Invalid(format!(
+        fault::invalid(format!(
             "standard input is not a connection from the agent ({error}): this command is started by \
              holdfast-restore.socket; to restore, run `holdfastctl restore`"
         ))
@@ -75,7 +75,7 @@ fn stdin_connection() -> Result<UnixStream> {
     let caller = connection.peer_cred().map_err(not_a_connection)?.uid();
     // The socket's mode enforces the same rule. This check still holds if the mode was changed.
     if caller != rustix::process::geteuid().as_raw() {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "user {caller} is not permitted to use the restore service"
         )));
     }
@@ -91,8 +91,8 @@ async fn handle_connection(
     let job_request = receive::<Request>(&mut input)
         .await?
         .and_then(|request| request.job);
-    let job_request = job_request
-        .ok_or_else(|| AgentError::Invalid("the agent disconnected without sending a request".into()))?;
+    let job_request =
+        job_request.ok_or_else(|| fault::invalid("the agent disconnected without sending a request"))?;
     let (updates, queued_updates) = mpsc::channel(QUEUED_UPDATES_MAX);
     let send_task = tokio::spawn(send_updates(output, queued_updates));
     let result = match run_job(config, job_request, input, &updates, &stop).await {
@@ -134,7 +134,7 @@ async fn run_job(
     state.name_controllers(&config.controllers)?;
     let own_name = qualified_name(&state.membership);
     if job_request.agent != own_name {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "the restore service on this host belongs to agent {own_name}, but the request came from {}: both units \
              must use the same agent.toml",
             job_request.agent
@@ -146,8 +146,8 @@ async fn run_job(
     };
     let context = Arc::new(job_context(config, state, &offer)?);
     if target_of(&context, &offer).is_none() {
-        return Err(AgentError::Invalid(
-            "the restore service runs only restores; test restores need `scratch` in agent.toml".into(),
+        return Err(fault::invalid(
+            "the restore service runs only restores; test restores need `scratch` in agent.toml",
         ));
     }
     if Class::of(&offer) == Class::AutomaticTest {
@@ -171,9 +171,9 @@ async fn run_job(
 }
 
 fn job_context(config: Config, state: State, offer: &JobOffer) -> Result<JobContext> {
-    let job = JobId::try_from(&offer.job[..]).map_err(AgentError::invalid)?;
+    let job = JobId::try_from(&offer.job[..]).map_err(fault::invalid)?;
     let limits = host_limits::from_wire(offer.limits.clone())
-        .map_err(|why| AgentError::Invalid(format!("limits: {why}")))?;
+        .map_err(|why| fault::invalid(format!("limits: {why}")))?;
     let tls = ClientTls::new(&state.tls()?, &state.root)?;
     Ok(JobContext::new(
         (job, offer.attempt),
@@ -250,7 +250,7 @@ mod tests {
 
     #[tokio::test]
     async fn refusals_reach_the_agent() {
-        let unreadable = Err(AgentError::Invalid("agent.toml: line 3".into()));
+        let unreadable = Err(fault::invalid("agent.toml: line 3"));
         let result = submit(unreadable, foreign_request(None)).await;
         assert_eq!(
             (result.state.as_str(), result.error.as_str()),
@@ -260,7 +260,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, format!("state_dir = '{}'", dir.path().display())).unwrap();
-        let result = submit(Config::load(&path), foreign_request(Some(JobOffer::default()))).await;
+        let result = submit(load_config(&path), foreign_request(Some(JobOffer::default()))).await;
         assert!(result.error.contains("contains no identity"), "{}", result.error);
     }
 
@@ -272,6 +272,6 @@ mod tests {
         let error = crate::restore::service::await_result(&mut input, |_| {})
             .await
             .unwrap_err();
-        assert!(matches!(error, AgentError::Interrupted(_)), "{error}");
+        assert!(error.kind == ErrorKind::Interrupted, "{error}");
     }
 }

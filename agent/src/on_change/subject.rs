@@ -1,10 +1,10 @@
 //! Determines the directories that are watched for a source.
 
 use futures::future::{BoxFuture, ok};
+use holdfast_core::Result;
 use holdfast_engine::{
     config::Config,
     driver::{Watched, cannot_watch},
-    error::Result,
 };
 use holdfast_proto::v1::WatchedSource;
 

@@ -1,9 +1,12 @@
 //! Lets `protect` grant and withdraw the permission for `holdfastctl undo`. `--yes` does not grant it.
 
-use crate::restore::undo::permission::{self, CONSEQUENCE, source_of, undoer_of};
+use crate::{
+    kinds::load_config,
+    restore::undo::permission::{self, CONSEQUENCE, source_of, undoer_of},
+};
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     config::Config,
-    error::{AgentError, Result},
     setup::protect::{
         Options,
         plan::{ask, print},
@@ -19,7 +22,7 @@ pub(super) fn offer(options: &Options, kind: &str, earlier: &[Record], is_reques
         }
         return Ok(());
     }
-    let (config, mut records) = (Config::load(&options.config)?, Record::read_all(&options.config)?);
+    let (config, mut records) = (load_config(&options.config)?, Record::read_all(&options.config)?);
     let is_new = |record: &Record| earlier.iter().all(|old| old.name != record.name);
     let has_new = records.iter().any(is_new);
     records.retain(|record| {
@@ -37,7 +40,7 @@ pub(super) fn offer(options: &Options, kind: &str, earlier: &[Record], is_reques
         let text = "the data is protected, but --allow-undo needs one PostgreSQL server with physical backups, or \
          one Redis server; select it with --name";
         return if is_requested {
-            Err(AgentError::Invalid(text.into()))
+            Err(fault::invalid(text))
         } else {
             Ok(())
         };

@@ -8,17 +8,16 @@ use crate::restore::{
     consent::Consent,
     history::{self, Restored},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of, escape, shell};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{
-        Options, Service,
-        host::Host,
-        invalid,
-        plan::{is_confirmed, print},
-        recovered::{Recovered, Restore},
-        refusal, selector,
-    },
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Name, Result, SourceRef, count_of, escape, fault, shell,
+};
+use holdfast_engine::setup::protect::{
+    Options, Service,
+    host::Host,
+    invalid,
+    plan::{is_confirmed, print},
+    recovered::{Recovered, Restore},
+    refusal, selector,
 };
 use holdfast_proto::v1::{RecoveredKey, RecoveredSource};
 use std::collections::BTreeSet;
@@ -89,9 +88,7 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
             || host.records.iter().any(|record| is_own(&record.name));
         match failures.iter().find(|(failed, _)| failed.key == item.key) {
             // A source was defined for it in another way.
-            Some((_, error))
-                if item.is_backed_up && (!is_set_up || error.kind() == ErrorKind::Unsupported) =>
-            {
+            Some((_, error)) if item.is_backed_up && (!is_set_up || error.kind == ErrorKind::Unsupported) => {
                 print(&format!(
                     "Note: {} backs up {}",
                     escape(&item.source),
@@ -160,7 +157,7 @@ async fn show<'i>(
 async fn open_host(options: &Options, dry_run: bool) -> Result<Host> {
     let mut options = options.clone();
     options.dry_run = dry_run;
-    Host::open(options, holdfast_drivers::setups()).await
+    Host::open(options, holdfast_drivers::setups(), crate::kinds::tables()).await
 }
 
 impl SetUp<'_> {
@@ -206,7 +203,7 @@ fn name(host: &Host, item: &RecoveredSource, service: &dyn Service, earlier: &[S
     let mut names = item.names.iter().filter_map(|name| name.parse().ok());
     names
         .find(|name| selector::is_free(host, name) && !is_taken(name))
-        .ok_or_else(|| AgentError::Invalid("no name is free for its source".into()))
+        .ok_or_else(|| fault::invalid("no name is free for its source"))
 }
 
 fn key(item: &RecoveredSource) -> RecoveredKey {
@@ -224,13 +221,14 @@ fn subject(item: &RecoveredSource) -> String {
 }
 
 /// Explains why an item is not protected.
-fn failure(item: &RecoveredSource, error: &AgentError) -> String {
+fn failure(item: &RecoveredSource, error: &Fault) -> String {
     let plan = shell::word(&escape(&key(item).plan));
     let next = error
-        .hint()
+        .hint
+        .clone()
         .unwrap_or_else(|| "correct this and repeat the command".into());
     // The hints of a single set-up name options that only its own subcommand has.
-    let alternative = match (error.kind(), next.contains("--") || next.contains("section")) {
+    let alternative = match (error.kind, next.contains("--") || next.contains("section")) {
         (ErrorKind::Unsupported, _) | (_, false) => String::new(),
         (_, true) => format!(
             "\n    For other options, use `holdfast-agent protect {}`. Once agent.toml has the data, this also works: holdfastctl plan protect {plan}",

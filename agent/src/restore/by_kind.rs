@@ -4,12 +4,11 @@ use crate::{
     kinds,
     restore::{replay, undo},
 };
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_driver_dump::logical;
 use holdfast_engine::{
     blocking::blocking,
     driver::RestoreRequest,
-    error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     restore_job, sources,
     test_restore::scratch::Scratch,
@@ -70,8 +69,12 @@ pub(crate) async fn execute(
             streams: None,
             predecessor: None,
         };
+        let direct = RestoreOptions {
+            unprivileged: !kinds::restores_privileges(context, snapshot),
+            ..options.clone()
+        };
         let restored = tokio::select! {
-            restored = driver.restore_directly(&request, &options) => restored?,
+            restored = driver.restore_directly(&request, &direct) => restored?,
             never = restore_job::track_progress(context, &progress) => match never {},
         };
         if let Some((report, findings)) = restored {
@@ -84,9 +87,7 @@ pub(crate) async fn execute(
         Some(restorer) => restorer,
         None => replay::replaying_restorer(context, &opened, server, &spec.options, None)
             .await?
-            .ok_or_else(|| {
-                AgentError::Invalid("this type of restore does not apply to the snapshot".into())
-            })?,
+            .ok_or_else(|| fault::invalid("this type of restore does not apply to the snapshot"))?,
     };
     let replays_in_scratch = replay::is_requested(&spec.options)
         && kinds::driver_of(snapshot).is_some_and(|driver| driver.replays_in_scratch());
@@ -109,11 +110,7 @@ pub(crate) async fn execute(
     {
         tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
     }
-    Ok(succeeded(
-        spec,
-        &progress,
-        report.map_err(error::error_with_hint)?,
-    ))
+    Ok(succeeded(spec, &progress, report?))
 }
 
 fn succeeded(spec: &SourceRestoreSpec, progress: &Progress, report: Report) -> JobResult {
@@ -136,7 +133,7 @@ fn succeeded(spec: &SourceRestoreSpec, progress: &Progress, report: Report) -> J
 
 async fn make_scratch(context: &JobContext, purpose: &str) -> Result<Scratch> {
     let root = context.config.scratch.clone().ok_or_else(|| {
-        AgentError::NotAllowed(format!(
+        fault::denied(format!(
             "{purpose} needs temporary space; set `scratch` in agent.toml and reload the agent"
         ))
     })?;

@@ -2,8 +2,7 @@
 //!
 //! Only a command on this host gives the consent. It lists every path that the recovery may replace.
 
-use holdfast_core::Name;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Fault, Name, Result, fault};
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -89,7 +88,7 @@ impl Consent {
             None => (this.paths().next().is_none())
                 .then(|| "a recovery needs --files or --data; `holdfastctl host recover` prints them".into()),
         };
-        problem.map_or(Ok(this), |text| Err(AgentError::Invalid(text)))
+        problem.map_or(Ok(this), |text| Err(fault::invalid(text)))
     }
 
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
@@ -98,7 +97,7 @@ impl Consent {
             return Ok(None);
         }
         let this = serde_json::from_slice(&durable::read(&file, FILE_MAX)?)
-            .map_err(|error| AgentError::Invalid(format!("{}: {error}", file.display())))?;
+            .map_err(|error| fault::invalid(format!("{}: {error}", file.display())))?;
         Ok(Some(Self {
             state_dir: state_dir.into(),
             ..this
@@ -110,7 +109,7 @@ impl Consent {
     }
 
     pub fn save(&self) -> Result<()> {
-        let bytes = serde_json::to_vec(self).map_err(AgentError::internal)?;
+        let bytes = serde_json::to_vec(self).map_err(fault::internal)?;
         Ok(durable::write(
             &self.state_dir.join(FILE),
             &bytes,
@@ -155,7 +154,7 @@ impl Consent {
         path.ancestors()
             .find(|part| part.is_symlink())
             .map_or(Ok(()), |link| {
-                Err(AgentError::Invalid(format!(
+                Err(fault::invalid(format!(
                     "{} is a symbolic link on this host; remove it, or use a bind mount",
                     link.display()
                 )))
@@ -170,8 +169,8 @@ impl Consent {
     }
 }
 
-pub(crate) fn not_allowed(what: &str) -> AgentError {
-    AgentError::NotAllowed(format!(
+pub(crate) fn not_allowed(what: &str) -> Fault {
+    fault::denied(format!(
         "this host has not allowed {what}; see `holdfast-agent allow-recovery --help`"
     ))
 }

@@ -4,10 +4,10 @@
 //! A restore may run in the restore service, which reports its paths and volumes as findings. The agent records them,
 //! and removes them from the result.
 
+use holdfast_core::{Result, fault};
 use holdfast_driver_volumes::restore::RecordedSelection;
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     job_context::JobContext,
     restore::{RESTORED_ITEM, RESTORED_SELECTION},
     sources,
@@ -52,7 +52,7 @@ pub(crate) fn read(state_dir: &Path) -> Result<Vec<Restored>> {
         return Ok(Vec::new());
     }
     serde_json::from_slice(&durable::read(&file, FILE_MAX)?)
-        .map_err(|error| AgentError::Invalid(format!("{}: {error}", file.display())))
+        .map_err(|error| fault::invalid(format!("{}: {error}", file.display())))
 }
 
 /// Records a job if it is a restore that has changed its target.
@@ -150,7 +150,7 @@ fn append(state_dir: &Path, restored: Restored) -> Result<()> {
     all.retain(|old| (&old.source, &old.target) != (&restored.source, &restored.target));
     all.push(restored);
     let bytes =
-        serde_json::to_vec(&all[all.len().saturating_sub(RESTORES_MAX)..]).map_err(AgentError::internal)?;
+        serde_json::to_vec(&all[all.len().saturating_sub(RESTORES_MAX)..]).map_err(fault::internal)?;
     Ok(durable::write(
         &state_dir.join(FILE),
         &bytes,

@@ -12,11 +12,10 @@ use super::{
     by_kind,
     consent::{Consent, Stage},
 };
-use holdfast_core::{SourceRef, format_size};
+use holdfast_core::{Result, SourceRef, fault, format_size};
 use holdfast_driver_postgres::jobs::cluster;
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     job_context::{JobContext, Phase},
     restore_job::{self, RECOVERED_DIRS},
     sources::finding,
@@ -46,7 +45,7 @@ pub(crate) async fn run(
     let is_data = |target: &str| consent.scope.data.iter().any(|dir| dir == Path::new(target));
     let (id, target) = match (&offer.work, consent.progress.stage) {
         (Some(Work::Backup(_)), Stage::Waiting | Stage::Restoring) => {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "this host is not backed up until it is recovered; run: holdfastctl host recover {}",
                 consent.host
             )));
@@ -125,5 +124,5 @@ fn set_owner(path: &Path, uid: Option<u32>, gid: Option<u32>, mode: u32) -> Resu
         fchmod(&file, Mode::from_bits_truncate(mode))?;
         file.sync_all()
     };
-    change().map_err(AgentError::io("set the owner of", path))
+    change().map_err(fault::io_at("set the owner of", path))
 }

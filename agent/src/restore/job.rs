@@ -1,11 +1,11 @@
 //! The restore job, which restores files into a directory that `agent.toml` allows.
 
-use holdfast_core::{SourceRef, count_of};
+use crate::kinds;
+use holdfast_core::{Fault, Result, SourceRef, count_of};
 use holdfast_engine::{
     config::drop_in::DEFAULT_CONFIG,
-    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
-    restore::{describe_problems, is_own_snapshot, privileges_finding},
+    restore::{describe_problems, privileges_finding},
     restore_job::{
         allowed_targets, check_target, completed_result, open, options, restore_stats, snapshot_id,
         track_progress,
@@ -53,8 +53,7 @@ pub(crate) async fn execute(
     opened.check_source(source)?;
     let snapshot = opened.snapshot;
     let progress = Arc::new(Progress::default());
-    let restores_privileges =
-        is_own_snapshot(context, &snapshot) || context.config.restore_foreign_privileges;
+    let restores_privileges = kinds::restores_privileges(context, &snapshot);
     let options = RestoreOptions {
         paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
         in_place: *in_place,
@@ -77,7 +76,7 @@ pub(crate) async fn execute(
     };
     let extra = describe_extra_paths(&snapshot, target, &options).await;
     let report = tokio::select! {
-        report = restore(&snapshot, target, options) => report.map_err(error_with_hint)?,
+        report = restore(&snapshot, target, options) => report?,
         never = track_progress(context, &progress) => match never {},
     };
     Ok(JobResult {
@@ -163,13 +162,16 @@ fn owner_finding(owner: &OwnerInDoubt) -> CheckFinding {
 
 /// Adds the path of the agent's configuration file to a refusal of [`check_target`], unless it is the default.
 /// `holdfastctl` parses this sentence to advise a command with `--config`.
-fn with_config_path(mut error: AgentError, context: &JobContext) -> AgentError {
-    if let AgentError::Remote(fault) = &mut error
-        && let Some(agent) = RunningAgent::find(&context.config.state_dir)
+fn with_config_path(mut error: Fault, context: &JobContext) -> Fault {
+    if let Some(agent) = RunningAgent::find(&context.config.state_dir)
         && agent.config != Path::new(DEFAULT_CONFIG)
     {
         let path = agent.config.display();
-        fault.message = format!("{}. The agent's configuration file is `{path}`", fault.message);
+        error.message = format!(
+            "{}. The agent's configuration file is `{path}`",
+            error.message_with_hint()
+        );
+        error.hint = None;
     }
     error
 }

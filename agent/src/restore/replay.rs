@@ -1,10 +1,9 @@
 //! Restores that replay a source's stream after its snapshot.
 
 use crate::kinds;
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result};
 use holdfast_engine::{
     driver::RestoreRequest,
-    error::Result,
     job_context::JobContext,
     restore_job::{self, OpenSnapshot},
     sources::findings,
@@ -35,7 +34,7 @@ pub(crate) async fn testing_restorer(
     let predecessor = match driver.predecessor(snapshot).await? {
         Some(id) => match restore_job::open(context, id).await {
             // The restorer reports that it had nothing to compare.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => None,
+            Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => None,
             earlier => Some(earlier?.snapshot),
         },
         None => None,

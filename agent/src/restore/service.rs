@@ -6,9 +6,8 @@
 
 pub(crate) mod protocol;
 
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::{
-    error::{AgentError, Result},
     job_context::{JobContext, failed},
     state::Membership,
 };
@@ -53,7 +52,7 @@ impl RestoreService {
             Some(job_offer::Work::TestRestore(_) | job_offer::Work::SourceTestRestore(_)) => tokio::select! {
                 turn = context.scratch_turn.lock() => Some(turn),
                 () = context.cancelled() => {
-                    return Some(failed(&AgentError::Interrupted("the job was cancelled".into())));
+                    return Some(failed(&fault::interrupted("the job was cancelled")));
                 }
             },
             _ => None,
@@ -86,7 +85,7 @@ impl RestoreService {
             return Ok(true);
         }
         let kind = ErrorKind::from_wire(&result.error_kind).unwrap_or(ErrorKind::Internal);
-        Err(AgentError::fault(kind, result.error))
+        Err(Fault::new(kind, result.error))
     }
 
     /// Connects to the service. Returns `None` if it is not listening and this process can write to `target` itself.
@@ -100,7 +99,7 @@ impl RestoreService {
                 ) =>
             {
                 if is_read_only(target) {
-                    return Err(AgentError::NotAllowed(format!(
+                    return Err(fault::denied(format!(
                         "{} is read-only for the agent, and no restore service is listening at {}: run \
                          `systemctl start holdfast-restore.socket` on that host, and install that unit and \
                          holdfast-restore@.service if they are missing",
@@ -110,7 +109,7 @@ impl RestoreService {
                 }
                 Ok(None)
             }
-            Err(error) => Err(AgentError::io("connect to", &self.socket)(error)),
+            Err(error) => Err(fault::io_at("connect to", &self.socket)(error)),
         }
     }
 }
@@ -221,10 +220,9 @@ pub(crate) async fn await_result(
             Some(job_update::What::Accepted(_)) | None => {}
         }
     }
-    Err(AgentError::Interrupted(
+    Err(fault::interrupted(
         "the restore process exited without a result; check `journalctl -u 'holdfast-restore@*'` on that host, \
-         and repeat the restore with --in-place to resume"
-            .into(),
+         and repeat the restore with --in-place to resume",
     ))
 }
 

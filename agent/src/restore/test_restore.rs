@@ -12,14 +12,13 @@ mod files;
 
 use crate::{kinds, restore::replay};
 use drill::directory;
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef, fault};
 use holdfast_driver_postgres::{
     jobs::{recovery_target, test_restore::Trial},
     restore::Backup,
 };
 use holdfast_engine::{
     blocking::blocking,
-    error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     resources::pressure::Gate,
     restore_job,
@@ -40,7 +39,7 @@ const NEW_DIRECTORY_GRACE: Duration = Duration::from_secs(10);
 /// reported as cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
     match run_test(context, source, work).await {
-        Err(error) if work.is_automatic && error.kind() == ErrorKind::NoSpace => Ok(JobResult {
+        Err(error) if work.is_automatic && error.kind == ErrorKind::NoSpace => Ok(JobResult {
             state: "cancelled".into(),
             ..holdfast_engine::job_context::failed(&error)
         }),
@@ -55,10 +54,9 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         is_automatic,
     } = work;
     let Some(scratch_root) = context.config.scratch.clone() else {
-        return Err(AgentError::NotAllowed(
+        return Err(fault::denied(
             "this agent has no directory for test restores; add this line to agent.toml, before its first section, and reload \
-             the agent:\nscratch = \"/var/lib/holdfast-scratch\""
-                .into(),
+             the agent:\nscratch = \"/var/lib/holdfast-scratch\"",
         ));
     };
     context.set_phase(Phase::Restore);
@@ -78,9 +76,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     if *is_automatic {
         check_memory(&opened.snapshot)?;
     }
-    let backup = Backup::find(&opened.snapshot)
-        .await
-        .map_err(error::to_agent_error)?;
+    let backup = Backup::find(&opened.snapshot).await?;
     let restorer = replay::testing_restorer(context, &opened).await?;
     let mut scratch = blocking({
         let (scratch_root, job) = (scratch_root.clone(), context.job);

@@ -1,11 +1,10 @@
 //! The task of one followed source: runs its follower, restarts it, and cleans up after it.
 
 use crate::kinds;
-use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
-    error::{AgentError, Result},
     follow::{FollowerContext, SharedFollower},
     sources::{Follower, Work},
 };
@@ -129,7 +128,7 @@ impl Task {
             while !stop.is_cancelled() {
                 let started_at = Instant::now();
                 let result = self.attempt(Step::Follow, self.context(config, stop)).await;
-                if self.is_synchronous() && result.as_ref().is_err_and(|error| error.kind().is_transient()) {
+                if self.is_synchronous() && result.as_ref().is_err_and(|error| error.kind.is_transient()) {
                     pause = pause.min(SYNCHRONOUS_PAUSE_MAX);
                 }
                 if let Err(error) = result
@@ -166,12 +165,12 @@ impl Task {
                     self.attempt(Step::CleanUp, self.context(config, stop)).await?;
                 }
                 let dir = self.dir.clone();
-                blocking(move || {
-                    match std::fs::remove_dir_all(&dir).map_err(AgentError::io("remove", &dir)) {
-                        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                blocking(
+                    move || match std::fs::remove_dir_all(&dir).map_err(fault::io_at("remove", &dir)) {
+                        Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
                         removed => removed,
-                    }
-                })
+                    },
+                )
                 .await
             };
             match removed.await {
@@ -219,7 +218,7 @@ impl Task {
         stop.cancel();
         let journal = &self.shared.journal;
         journal.state.followers.remove(&journal.source);
-        result.map_err(AgentError::internal)?
+        result.map_err(fault::internal)?
     }
 
     /// Creates the follower's `data_dir` and saves the settings, so that a later process can clean up what the follower
@@ -253,9 +252,9 @@ impl Task {
 
     fn follower(&self) -> Result<Box<dyn Follower>> {
         let work = Work::from_wire(None, self.settings.postgres.clone(), self.settings.spec.clone())?;
-        kinds::open(work)?.follower().ok_or_else(|| {
-            AgentError::Invalid("this agent cannot follow sources of this kind; upgrade it".into())
-        })
+        kinds::open(work)?
+            .follower()
+            .ok_or_else(|| fault::invalid("this agent cannot follow sources of this kind; upgrade it"))
     }
 
     fn context(&self, config: &Arc<Config>, stop: &CancellationToken) -> FollowerContext {
@@ -268,10 +267,11 @@ impl Task {
     }
 
     /// Reports an error, and logs it unless it repeats the previous one.
-    fn report_failure(&self, error: &AgentError, message: &str) {
+    fn report_failure(&self, error: &Fault, message: &str) {
         self.failures.inc();
         let text = error
-            .hint()
+            .hint
+            .clone()
             .map_or_else(|| error.to_string(), |hint| format!("{error}; {hint}"));
         if self.shared.status.lock().fail(text) {
             tracing::warn!(%error, source = %self.shared.journal.source, "{message}");

@@ -2,12 +2,12 @@
 
 use crate::fixture::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
-use holdfast_core::{ChunkId, PackId};
+use holdfast_core::{ChunkId, PackId, Result};
+use holdfast_driver_postgres::selection::ClusterRules;
 use holdfast_engine::{
     engine,
-    error::Result,
     remote::Remote,
-    selection::{Excludes, Root, Rules, Selection, postgres::ClusterRules},
+    selection::{Excludes, Root, Rules, Selection},
 };
 use holdfast_postgres::{PgVersion, Place};
 use std::{
@@ -43,7 +43,7 @@ fn holes_of_live_files_are_read() {
     };
     // Files of a running PostgreSQL cluster are read in full, holes included. Ordinary files are not.
     let cluster = ClusterRules::new(PgVersion::V15, Place::DataDirectory, "data".into(), 131_072, None);
-    assert_eq!(run(Rules::Cluster(cluster)), 5 * MIB);
+    assert_eq!(run(Rules::Database(cluster)), 5 * MIB);
     let ordinary_bytes_read = run(Rules::Ignore(Excludes::default()));
     assert!(
         ordinary_bytes_read < 5 * MIB,

@@ -1,10 +1,9 @@
 //! Test fixtures: a host that runs backups, and a `Remote` that verifies packs and keeps their blobs in memory.
 
 use bytes::Bytes;
-use holdfast_core::{ChunkId, PackId, VaultId, limits::SEGMENT_CHUNKS_MAX};
+use holdfast_core::{ChunkId, PackId, Result, VaultId, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_engine::{
     engine::{self, Caches, Levels, Outcome, Settings, Stats, Width},
-    error::Result,
     remote::Remote,
     selection::Selection,
 };

@@ -3,10 +3,9 @@
 
 use crate::fixture::{Host, MemoryRemote, real_tree, spec};
 use bytes::Bytes;
-use holdfast_core::{ChunkId, PackId};
+use holdfast_core::{ChunkId, PackId, Result};
 use holdfast_engine::{
     engine::{self, Settings, Stats, Width},
-    error::Result,
     remote::Remote,
 };
 use holdfast_repo::EntryKind;

@@ -1,9 +1,9 @@
 //! Tests stream input: content, deltas and read errors.
 
 use crate::fixture::{Host, noise};
+use holdfast_core::Result;
 use holdfast_engine::{
     engine::{self, Stats, StreamProducer},
-    error::Result,
     selection::Selection,
 };
 use holdfast_repo::EntryKind;

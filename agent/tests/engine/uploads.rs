@@ -3,14 +3,10 @@
 use crate::fixture::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
 use holdfast_core::{
-    ChunkId, PackId,
+    ChunkId, PackId, Result,
     limits::{PACK_TARGET, UPLOADS_IN_FLIGHT},
 };
-use holdfast_engine::{
-    engine,
-    error::{AgentError, Result},
-    remote::Remote,
-};
+use holdfast_engine::{engine, remote::Remote};
 use parking_lot::{Condvar, Mutex};
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -95,7 +91,7 @@ impl Remote for RefusingRemote {
         let mut remaining = self.remaining.lock();
         *remaining = remaining
             .checked_sub(1)
-            .ok_or_else(|| AgentError::Invalid("no more packs".into()))?;
+            .ok_or_else(|| fault::invalid("no more packs"))?;
         drop(remaining);
         self.inner.upload(pack, bytes)
     }

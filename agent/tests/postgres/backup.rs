@@ -4,11 +4,13 @@ use crate::{
     host::{Host, Tree},
     server::Server,
 };
-use holdfast_driver_postgres::source::{BackupRequest, FileCapture, Part, StoredBackup, take};
+use holdfast_core::Result;
+use holdfast_driver_postgres::{
+    config::ClusterConfig,
+    source::{BackupRequest, FileCapture, Part, StoredBackup, take},
+};
 use holdfast_engine::{
-    config::postgres::ClusterConfig,
     engine::{self, Caches, Outcome, Stats},
-    error::Result,
     remote::Remote,
     selection::Selection,
 };

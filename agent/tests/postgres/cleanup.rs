@@ -4,13 +4,9 @@ use crate::{
     backup::{Backups, runtime, stop},
     server::Server,
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result};
 use holdfast_driver_postgres::source::{FileCapture, Part, take};
-use holdfast_engine::{
-    engine::Outcome,
-    error::{AgentError, Result},
-    selection::Selection,
-};
+use holdfast_engine::{engine::Outcome, selection::Selection};
 use std::time::{Duration, Instant};
 
 /// Maximum wait for a condition that should hold immediately.
@@ -81,7 +77,16 @@ fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
         stop(&backups.cancel);
         running.join().unwrap()
     });
-    assert!(matches!(result, Err(AgentError::Interrupted(_))), "{result:?}");
+    assert!(
+        matches!(
+            result,
+            Err(Fault {
+                kind: ErrorKind::Interrupted,
+                ..
+            })
+        ),
+        "{result:?}"
+    );
     wait_until("the slot and session are released", || is_untouched(&server));
 }
 

@@ -2,20 +2,18 @@
 
 use crate::{backup::Backups, server::Server};
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    config::{Config, postgres::cluster_of},
-    error::AgentError,
-};
+use holdfast_driver_postgres::config::cluster_of;
+use holdfast_engine::config::Config;
 use std::fs;
 
-fn refusal(backups: &Backups) -> AgentError {
+fn refusal(backups: &Backups) -> Fault {
     match backups.try_back_up() {
         Ok(_) => panic!("the backup succeeded"),
         Err(error) => error,
     }
 }
 
-fn assert_error(error: &AgentError, kind: ErrorKind, words: &[&str]) {
+fn assert_error(error: &Fault, kind: ErrorKind, words: &[&str]) {
     let text = error.to_string();
     assert_eq!(error.kind(), kind, "{text}");
     words
@@ -31,7 +29,7 @@ fn a_cluster_that_is_not_in_the_configuration_is_refused_with_the_lines_to_add()
         "state_dir = '/x'\n[postgres.main]\nconnection = 'host=/tmp'",
     )
     .unwrap();
-    let config = Config::load(file.path()).unwrap();
+    let config = load_config(file.path()).unwrap();
     let (own, source) = ("db1".parse().unwrap(), "db1/main".parse().unwrap());
     let cluster = |config, name| cluster_of(config, &own, &source, name);
     assert!(cluster(&config, "main").is_ok());

@@ -5,13 +5,9 @@ use crate::{
     cleanup::{BeforeEachPass, is_untouched, wait_until},
     server::Server,
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result};
 use holdfast_driver_postgres::source::{FileCapture, Part, identify_server, take};
-use holdfast_engine::{
-    engine::Outcome,
-    error::{AgentError, Result},
-    selection::Selection,
-};
+use holdfast_engine::{engine::Outcome, selection::Selection};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};
 
 fn primary_and_standby(lines: &str) -> (Server, Server) {
@@ -29,7 +25,7 @@ fn catch_up(primary: &Server, standby: &Server) {
     });
 }
 
-fn failure(result: Result<holdfast_driver_postgres::source::StoredBackup>) -> AgentError {
+fn failure(result: Result<holdfast_driver_postgres::source::StoredBackup>) -> Fault {
     match result {
         Ok(_) => panic!("the backup succeeded"),
         Err(error) => error,
@@ -162,7 +158,7 @@ impl FileCapture for EndlessPass<'_> {
         while !self.0.cancel.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        Err(AgentError::Interrupted("told to".into()))
+        Err(fault::interrupted("told to"))
     }
 }
 

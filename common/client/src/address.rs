@@ -1,7 +1,6 @@
 //! Parses snapshot addresses: `SOURCE`, `SOURCE@latest`, `SOURCE@SNAPSHOT` and `SOURCE@TIME`.
 
-use crate::error::{Result, invalid, lift_display};
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{Result, SnapshotId, SourceRef, UnixMillis, fault::invalid};
 
 /// A source and a selector for one of its snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,14 +28,14 @@ impl Address {
 }
 
 impl std::str::FromStr for Address {
-    type Err = holdfast_net::Fault;
+    type Err = holdfast_core::Fault;
     fn from_str(text: &str) -> Result<Self> {
         let (source, at) = match text.split_once('@') {
             None => (text, At::Latest),
             Some((source, at)) => (source, parse_at(at)?),
         };
         Ok(Self {
-            source: source.parse().map_err(lift_display)?,
+            source: source.parse().map_err(invalid)?,
             at,
         })
     }

@@ -6,17 +6,20 @@ use crate::{
     Notice, Notices,
     address::{Address, At},
     context::Context,
-    error::{Result, corrupt, fault, internal, lift, not_found},
     latest::{self, Choice, Completeness, Purpose},
     losses,
     rows::{SnapshotRow, VaultRow, id},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, RequestId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_core::{
+    ErrorKind, Fault, RequestId, Result, SnapshotId, SourceRef, VaultId,
+    fault::{corrupt, internal, not_found},
+    limits,
+};
 use holdfast_net::{
-    Fault,
     client::{ADDRESSES_MAX, Addresses, ClientTls, ConnectOptions, Connection, connect, merged},
     retry::Backoff,
+    status::{CallError, from_status},
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use holdfast_repo::VaultKeys;
@@ -63,8 +66,8 @@ pub struct Cluster {
 impl Cluster {
     /// Connects with the admin's certificate.
     pub async fn connect(context: Context, notices: Notices) -> Result<Self> {
-        if context.tls.expires_at().map_err(lift)? <= holdfast_core::now() {
-            return Err(fault(
+        if context.tls.expires_at()? <= holdfast_core::now() {
+            return Err(Fault::new(
                 ErrorKind::Unauthenticated,
                 format!(
                     "the certificate for {} has expired",
@@ -77,12 +80,10 @@ impl Cluster {
                 "renew it with the recovery kit: holdfastctl admin renew --kit FILE"
             }));
         }
-        let tls = ClientTls::new(&context.tls, &context.root).map_err(lift)?;
-        let addresses = Addresses::new(&context.addresses).map_err(lift)?;
+        let tls = ClientTls::new(&context.tls, &context.root)?;
+        let addresses = Addresses::new(&context.addresses)?;
         addresses.generation().keep_in(&context.dir, context.cluster);
-        let connection = connect(&addresses, &tls, &ConnectOptions::default())
-            .await
-            .map_err(lift)?;
+        let connection = connect(&addresses, &tls, &ConnectOptions::default()).await?;
         let cluster = Self {
             context: Arc::new(context),
             connection,
@@ -125,7 +126,7 @@ impl Cluster {
             .await?;
         let known = self.addresses.in_order();
         if let Some(all) = merged(&answer.addresses, &known, ADDRESSES_MAX) {
-            self.addresses.replace(&all).map_err(lift)?;
+            self.addresses.replace(&all)?;
             self.context.learn_addresses(&answer.addresses, &self.notices);
         }
         Ok(answer.members)
@@ -159,7 +160,10 @@ impl Cluster {
     }
 
     async fn call_once<Q, A>(&self, rpc: impl for<'a> Rpc<'a, Q, A>, request: Q) -> Result<A> {
-        Ok(rpc(&mut self.control(), request).await?.into_inner())
+        Ok(rpc(&mut self.control(), request)
+            .await
+            .map_err(from_status)?
+            .into_inner())
     }
 
     /// Requests the cancellation of a job.
@@ -469,21 +473,21 @@ where
         }
         after = next;
     }
-    Err(fault(
+    Err(Fault::new(
         ErrorKind::TooLarge,
         format!("the list has more than {PAGES_MAX} pages"),
     ))
 }
 
 /// Retries a call while the cluster is briefly unavailable. The call must carry the same request ID each time.
-pub async fn retry<T, E: Into<Fault>, F, R>(mut call: F) -> Result<T>
+pub async fn retry<T, E: CallError, F, R>(mut call: F) -> Result<T>
 where
     F: FnMut() -> R,
     R: Future<Output = Result<T, E>>,
 {
     let mut backoff = Backoff::between(limits::RECONNECT_PAUSE);
     for attempt in 1.. {
-        match call().await.map_err(E::into) {
+        match call().await.map_err(E::into_fault) {
             // Do not retry: the controller has already waited for an election before it gave this answer.
             Err(fault) if fault.kind == ErrorKind::NoQuorum => return Err(fault),
             Err(fault) if fault.kind.is_transient() && attempt < ATTEMPTS_MAX => {

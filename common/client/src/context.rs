@@ -1,11 +1,11 @@
 //! The administrator's context: their identity, the cluster's addresses and the trusted keys. It is stored in
 //! `$HOLDFAST_CONFIG_DIR` and is readable only by its owner.
 
-use crate::{
-    Notices,
-    error::{Result, denied, invalid, io, lift, lift_display, not_found, unsupported},
+use crate::Notices;
+use holdfast_core::{
+    ClusterId, Fault, Name, Result,
+    fault::{denied, invalid, io, not_found, unsupported},
 };
-use holdfast_core::{ClusterId, Name};
 use holdfast_net::{
     Role,
     client::merged,
@@ -117,17 +117,17 @@ impl Context {
             admin_public_keys: self.admin_public_keys.clone(),
             tls,
             root: self.root.clone(),
-            signing: SigningKey::generate().map_err(lift)?,
+            signing: SigningKey::generate()?,
             sealing: SealingKey::generate(),
         })
     }
 
     /// Writes all files of the context.
     pub fn save(&self) -> Result<()> {
-        durable::create_private_dir(&self.dir).map_err(lift)?;
-        durable::create_private_dir(&self.keyring_dir()).map_err(lift)?;
+        durable::create_private_dir(&self.dir)?;
+        durable::create_private_dir(&self.keyring_dir())?;
         let write = |name: &str, bytes: &[u8]| {
-            durable::write(&self.dir.join(name), bytes, durable::PRIVATE_FILE).map_err(lift)
+            durable::write(&self.dir.join(name), bytes, durable::PRIVATE_FILE).map_err(Fault::from)
         };
         if self.is_user() {
             let chain: String = self.tls.chain().iter().map(pem::encode_certificate).collect();
@@ -136,14 +136,14 @@ impl Context {
             write(USER_ROOT, pem::encode_certificate(&self.root).as_bytes())?;
             return self.save_context_file(self.addresses.clone());
         }
-        self.tls.save(&self.dir.join(IDENTITY_FILE)).map_err(lift)?;
+        self.tls.save(&self.dir.join(IDENTITY_FILE))?;
         write(
             ROOT_CERTIFICATE_FILE,
             pem::encode_certificate(&self.root).as_bytes(),
         )?;
         write(
             SIGNING_KEY_FILE,
-            pem::encode_key(&self.signing.to_pkcs8().map_err(lift)?).as_bytes(),
+            pem::encode_key(&self.signing.to_pkcs8()?).as_bytes(),
         )?;
         write(SEALING_KEY_FILE, self.sealing.to_text().as_bytes())?;
         // Write this file last, because its presence marks the directory as complete.
@@ -159,13 +159,13 @@ impl Context {
             recovery_recipient: self.recovery_recipient.to_string(),
             admin_public_keys: self.admin_public_keys.iter().map(ToString::to_string).collect(),
         };
-        let text = toml::to_string(&file).map_err(lift_display)?;
+        let text = toml::to_string(&file).map_err(invalid)?;
         durable::write(
             &self.dir.join(CONTEXT_FILE),
             text.as_bytes(),
             durable::PRIVATE_FILE,
         )
-        .map_err(lift)
+        .map_err(Fault::from)
     }
 
     /// Stores the addresses that the controllers reported, including those that they are about to move to, ahead of the
@@ -191,7 +191,7 @@ impl Context {
         }
         let read = |name: &str| -> Result<Zeroizing<String>> {
             let path = dir.join(name);
-            let text = durable::read_text(&path, FILE_MAX).map_err(lift)?;
+            let text = durable::read_text(&path, FILE_MAX)?;
             check_private(&path)?;
             Ok(text)
         };
@@ -206,11 +206,9 @@ impl Context {
         }
         let is_user = dir.join(USER_KEY).exists() && !dir.join(IDENTITY_FILE).exists();
         let (tls, root_pem, signing, sealing) = if is_user {
-            let key = pem::private_key(&read(USER_KEY)?).map_err(lift)?;
-            let chain = pem::certificates(&read(USER_CERTIFICATE)?).map_err(lift)?;
-            let tls = TlsKey::from_pkcs8(&key)
-                .and_then(|key| TlsIdentity::new(chain, key))
-                .map_err(lift)?;
+            let key = pem::private_key(&read(USER_KEY)?)?;
+            let chain = pem::certificates(&read(USER_CERTIFICATE)?)?;
+            let tls = TlsKey::from_pkcs8(&key).and_then(|key| TlsIdentity::new(chain, key))?;
             if tls.identity().role != Role::User {
                 return Err(invalid(format!(
                     "{} is not a user's certificate",
@@ -226,27 +224,27 @@ impl Context {
             )
         } else {
             check_private(&dir.join(IDENTITY_FILE))?;
-            let signing_pkcs8 = pem::private_key(&read(SIGNING_KEY_FILE)?).map_err(lift)?;
+            let signing_pkcs8 = pem::private_key(&read(SIGNING_KEY_FILE)?)?;
             (
-                TlsIdentity::load(&dir.join(IDENTITY_FILE)).map_err(lift)?,
+                TlsIdentity::load(&dir.join(IDENTITY_FILE))?,
                 read(ROOT_CERTIFICATE_FILE)?,
                 SigningKey::from_pkcs8(&signing_pkcs8),
-                read(SEALING_KEY_FILE)?.parse().map_err(lift)?,
+                read(SEALING_KEY_FILE)?.parse()?,
             )
         };
         Ok(Self {
             cluster: file.cluster,
             cluster_name: file.cluster_name,
             addresses: file.addresses,
-            recovery_recipient: file.recovery_recipient.parse().map_err(lift)?,
+            recovery_recipient: file.recovery_recipient.parse()?,
             admin_public_keys: file
                 .admin_public_keys
                 .iter()
-                .map(|key| key.parse().map_err(lift))
+                .map(|key| key.parse().map_err(Fault::from))
                 .collect::<Result<_>>()?,
             tls,
-            root: pem::certificates(&root_pem).map_err(lift)?.swap_remove(0),
-            signing: signing.map_err(lift)?,
+            root: pem::certificates(&root_pem)?.swap_remove(0),
+            signing: signing?,
             sealing,
             dir,
         })
@@ -267,7 +265,7 @@ impl Context {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| invalid(format!("read {}: {e}", path.display())))?,
             Err(_) if !path.exists() => BTreeMap::new(),
-            Err(e) => return Err(lift(e)),
+            Err(e) => return Err(Fault::from(e)),
         };
         let highest_seen = heads.get(source).copied().unwrap_or_default();
         if newest < highest_seen {
@@ -279,8 +277,8 @@ impl Context {
         }
         if newest > highest_seen {
             heads.insert(source.to_owned(), newest);
-            let bytes = serde_json::to_vec(&heads).map_err(lift_display)?;
-            durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(lift)?;
+            let bytes = serde_json::to_vec(&heads).map_err(invalid)?;
+            durable::write(&path, &bytes, durable::PRIVATE_FILE)?;
         }
         Ok(())
     }

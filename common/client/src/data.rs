@@ -1,13 +1,8 @@
 //! Opens snapshots for reading, with the administrator's keys.
 
-use crate::{
-    address::Address,
-    cluster::Cluster,
-    error::{Result, corrupt, lift},
-    rows::SnapshotRow,
-};
+use crate::{address::Address, cluster::Cluster, rows::SnapshotRow};
 use bytes::Bytes;
-use holdfast_core::{SnapshotId, SourceRef, VaultId};
+use holdfast_core::{Result, SnapshotId, SourceRef, VaultId, fault::corrupt};
 use holdfast_net::client::{ClientTls, Connection, connect_pool_with_retries};
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_restore::{GrpcSource, Snapshot};
@@ -48,10 +43,8 @@ pub struct Opener<'c> {
 impl<'c> Opener<'c> {
     /// Opens the connections for a transfer. The cluster has already answered, so a network fault is retried.
     pub async fn new(cluster: &'c Cluster) -> Result<Self> {
-        let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
-        let connections = connect_pool_with_retries(&cluster.addresses, &tls, CONNECTIONS, || ())
-            .await
-            .map_err(lift)?;
+        let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root)?;
+        let connections = connect_pool_with_retries(&cluster.addresses, &tls, CONNECTIONS, || ()).await?;
         Ok(Self {
             cluster,
             connections,
@@ -92,13 +85,9 @@ impl<'c> Opener<'c> {
         page: SnapshotId,
     ) -> Result<(Snapshot, Bytes)> {
         let keys = self.keys(vault).await?;
-        let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page)
-            .await
-            .map_err(lift)?;
-        let blobs = GrpcSource::new(self.connections.clone(), vault)
-            .map_err(lift)?
-            .reading(store.as_ref());
-        let opened = Snapshot::open(&root, Arc::new(blobs), keys).map_err(lift)?;
+        let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page).await?;
+        let blobs = GrpcSource::new(self.connections.clone(), vault)?.reading(store.as_ref());
+        let opened = Snapshot::open(&root, Arc::new(blobs), keys)?;
         let cleartext = &opened.root().clear;
         if cleartext.is_journal
             && cleartext.snapshot == page
@@ -123,13 +112,9 @@ impl<'c> Opener<'c> {
     /// Like [`Self::open`], and also returns the root object as it is stored.
     pub async fn open_encoded(&self, row: &SnapshotRow) -> Result<(Snapshot, Bytes)> {
         let keys = self.keys(row.vault).await?;
-        let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id)
-            .await
-            .map_err(lift)?;
-        let source = GrpcSource::new(self.connections.clone(), row.vault)
-            .map_err(lift)?
-            .reading(store.as_ref());
-        let snapshot = Snapshot::open(&root, Arc::new(source), keys).map_err(lift)?;
+        let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id).await?;
+        let source = GrpcSource::new(self.connections.clone(), row.vault)?.reading(store.as_ref());
+        let snapshot = Snapshot::open(&root, Arc::new(source), keys)?;
         let cleartext = &snapshot.root().clear;
         let is_requested = cleartext.snapshot == row.id
             && cleartext.source == row.source

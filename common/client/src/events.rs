@@ -2,25 +2,24 @@
 //! the keys are.
 
 use crate::{
-    cluster::Cluster,
-    data::Opener,
-    error::{self, Result, invalid, lift, unsupported},
-    format::short_time,
-    journal, latest,
-    rows::SnapshotRow,
+    cluster::Cluster, data::Opener, format::short_time, journal, latest, rows::SnapshotRow,
     streams::open_journal,
 };
 use futures::{StreamExt as _, stream};
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_core::{
+    ErrorKind, Fault, Generation, Result, SourceRef, UnixMillis,
+    fault::{self, invalid, unsupported},
+};
 use holdfast_driver_postgres::{
     events::{WalStop, find_incident, locate_in_wal, scan_wal},
-    restore::{Backup, Generation},
+    restore::{Backup, WalJournal as _},
 };
-use holdfast_net::Fault;
+use holdfast_job::event::EventId;
+use holdfast_postgres::{Incident, Unresolved};
 use holdfast_restore::{
     Journal, Snapshot,
     client::Events,
-    events::{Cache, EventId, Filter, Findings, HISTORY_MS, Incident, Query, Unresolved, scan_files},
+    events::{Cache, Filter, Findings, HISTORY_MS, Query, scan_files},
     latest::selection::planner,
     undo::driver::Backups,
 };
@@ -44,7 +43,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     let mut rows = visible_snapshots(cluster, source).await?;
     let opener = Opener::new(cluster).await?;
     let newest = open_newest(&opener, source, &rows).await?;
-    let backup = Backup::find(&newest).await.map_err(lift)?;
+    let backup = Backup::find(&newest).await?;
     if filter.table.is_some() && backup.is_none() {
         return Err(invalid("--table applies only to physical backups of PostgreSQL"));
     }
@@ -59,7 +58,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     if matches!(events, Some(Events::Files)) {
         let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
         name_deleted(cluster, source, &mut findings).await?;
-        return scan_files(&snapshots, findings).await.map_err(lift);
+        return scan_files(&snapshots, findings).await.map_err(Fault::from);
     }
 
     let generation = Generation::of_snapshot(newest.root().clear.sequence);
@@ -104,15 +103,16 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
             let end = short_time(end);
             findings.omit(format!("after {end}: the stored replication stream ends there"));
         }
-        return search.scan(&streams, snapshots, findings).await.map_err(lift);
+        return search
+            .scan(&streams, snapshots, findings)
+            .await
+            .map_err(Fault::from);
     }
     let Some(backup) = backup.filter(|_| journal.has_wal()) else {
         findings.omit("everything: no WAL is archived or streamed".into());
         return Ok(findings);
     };
-    let mut findings = scan_wal(&journal, &snapshots, &backup, findings, Cache::of_user())
-        .await
-        .map_err(lift)?;
+    let mut findings = scan_wal(&journal, &snapshots, &backup, findings, Cache::of_user()).await?;
     if findings.scanned().is_none_or(|(_, until)| until < query.until) {
         if let Some(spools) = journal::journal(cluster, source, Some(generation))
             .await?
@@ -151,15 +151,11 @@ async fn locate(
     newest: &Snapshot,
     event: EventId,
 ) -> Result<(Journal, WalStop)> {
-    let (EventId::Postgres(timeline, mark), Some(backup)) =
-        (event, Backup::find(newest).await.map_err(lift)?)
-    else {
+    let (EventId::Postgres(timeline, mark), Some(backup)) = (event, Backup::find(newest).await?) else {
         return Err(not_found(source, event));
     };
     let journal = journal_of(cluster, newest).await?;
-    let stop = locate_in_wal(&journal, &backup, timeline, mark)
-        .await
-        .map_err(lift)?;
+    let stop = locate_in_wal(&journal, &backup, timeline, mark).await?;
     Ok((journal, stop.ok_or_else(|| not_found(source, event))?))
 }
 
@@ -188,10 +184,7 @@ pub async fn incident(
             Err(fault) if matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => continue,
             Err(fault) => return Err(fault),
         };
-        match find_incident(&journal, &snapshot, stop.timeline, mark, single)
-            .await
-            .map_err(lift)?
-        {
+        match find_incident(&journal, &snapshot, stop.timeline, mark, single).await? {
             None => {}
             Some(Ok(incident)) => return Ok(incident),
             Some(Err(Unresolved::BeganBeforeBackup)) => reason = "it began before the oldest usable snapshot",
@@ -294,7 +287,7 @@ pub async fn database_of(
 
 /// The error for an event that belongs to another source, was mistyped, or has expired.
 fn not_found(source: &SourceRef, event: EventId) -> Fault {
-    error::not_found(format!("the backups of {source} do not contain event {event}"))
+    fault::not_found(format!("the backups of {source} do not contain event {event}"))
         .with_hint(format!("holdfastctl events {source}"))
 }
 
@@ -309,7 +302,7 @@ async fn open_newest(opener: &Opener<'_>, source: &SourceRef, rows: &[SnapshotRo
     match rows.iter().find(|row| latest::is_base(row)).or(rows.first()) {
         Some(row) => opener.open(row).await,
         None => {
-            Err(error::not_found(format!("{source} has no snapshots")).with_hint("holdfastctl get sources"))
+            Err(fault::not_found(format!("{source} has no snapshots")).with_hint("holdfastctl get sources"))
         }
     }
 }

@@ -2,11 +2,10 @@
 
 use crate::{
     cluster::{Cluster, Control, pages, wire_source},
-    error::Result,
     rows::{JournalFileRow, TailRow},
 };
-use holdfast_core::SourceRef;
-use holdfast_driver_postgres::restore::Generation;
+use holdfast_core::{Generation, Result, SourceRef};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use parking_lot::Mutex;
 
@@ -55,7 +54,12 @@ pub async fn journal(
             generation: generation.map(|generation| generation.0),
             limit: 0,
         };
-        let answer = cluster.control().list_journal(request).await?.into_inner();
+        let answer = cluster
+            .control()
+            .list_journal(request)
+            .await
+            .map_err(from_status)?
+            .into_inner();
         tails.lock().extend(answer.tails.into_iter().map(TailRow::from));
         let ranges = answer.deleted.into_iter().map(|range| (range.first, range.last));
         deleted.lock().extend(ranges);

@@ -4,12 +4,14 @@
 
 use crate::{
     context::{Context, check_private},
-    error::{Result, conflict, corrupt, denied, fault, invalid, io, lift, lift_display},
     rows::VaultRow,
 };
-use holdfast_core::{ErrorKind, Name, VaultId};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, VaultId,
+    fault::{conflict, corrupt, denied, invalid, io},
+};
 use holdfast_net::{
-    Fault, durable,
+    durable,
     keys::SealingKey,
     sealed::{self, SealedHeader, SealedKind},
 };
@@ -53,7 +55,7 @@ impl Context {
             return Ok(None);
         }
         check_private(&path)?;
-        let bytes = Zeroizing::new(durable::read(&path, KEY_FILE_LEN_MAX).map_err(lift)?);
+        let bytes = Zeroizing::new(durable::read(&path, KEY_FILE_LEN_MAX)?);
         decode(&bytes, vault).map(Some)
     }
 
@@ -93,7 +95,7 @@ impl Context {
             let Some(vault) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) else {
                 continue;
             };
-            let note = serde_json::from_slice(&durable::read(&path, KEY_FILE_LEN_MAX).map_err(lift)?)
+            let note = serde_json::from_slice(&durable::read(&path, KEY_FILE_LEN_MAX)?)
                 .map_err(|e| invalid(format!("read {}: {e}", path.display())))?;
             notes.insert(vault, note);
         }
@@ -122,8 +124,8 @@ impl Context {
         for (id, note) in notes {
             if before.get(&id) != Some(&note) {
                 let path = self.keyring_dir().join(format!("{id}.{NOTE_EXTENSION}"));
-                let bytes = serde_json::to_vec(&note).map_err(lift_display)?;
-                durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(lift)?;
+                let bytes = serde_json::to_vec(&note).map_err(invalid)?;
+                durable::write(&path, &bytes, durable::PRIVATE_FILE)?;
             }
         }
         Ok(())
@@ -162,7 +164,7 @@ impl Context {
             &keys.encode(),
             durable::PRIVATE_FILE,
         )
-        .map_err(lift)
+        .map_err(Fault::from)
     }
 
     /// A vault's keys including its current epoch: from the keyring, or else from its key object.
@@ -203,7 +205,7 @@ impl Context {
                     "the keys of vault {} are signed by {signer}, which this context does not trust",
                     vault.name
                 );
-                Err(fault(ErrorKind::Unauthenticated, text).with_hint(format!(
+                Err(Fault::new(ErrorKind::Unauthenticated, text).with_hint(format!(
                     "if `holdfastctl audit` shows that another administrator created or rotated them, {}",
                     self.key_remedy()
                 )))
@@ -253,7 +255,7 @@ impl Context {
         // If no key object is authentic, open the primary one anyway, to get the error that explains why.
         let authentic = self.newest_keys(vault).map(|(.., object)| object);
         let object = authentic.unwrap_or(&vault.key_object);
-        let (_, bytes) = sealed::open(object, key, trusted, vault.id, SealedKind::VaultKeys).map_err(lift)?;
+        let (_, bytes) = sealed::open(object, key, trusted, vault.id, SealedKind::VaultKeys)?;
         let keys = decode(&bytes, vault.id)?;
         self.keep_keys(&keys)?;
         Ok(keys)
@@ -283,7 +285,8 @@ impl Context {
             number,
         };
         let label = (name, keys.current_epoch());
-        sealed::seal_and_sign_epoch(&keys.encode(), label, &recipients, &self.signing, header).map_err(lift)
+        sealed::seal_and_sign_epoch(&keys.encode(), label, &recipients, &self.signing, header)
+            .map_err(Fault::from)
     }
 }
 

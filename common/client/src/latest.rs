@@ -8,12 +8,14 @@ pub(crate) mod damage;
 use crate::{
     Notice, Notices,
     address::At,
-    error::{Result, conflict, not_found},
     format::{count_of, short_time},
     losses,
     rows::SnapshotRow,
 };
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::{
+    Result, SnapshotId, SourceRef,
+    fault::{conflict, not_found},
+};
 use holdfast_restore::latest::{
     LatestRule, Scope,
     selection::{
@@ -381,7 +383,7 @@ mod tests {
         all[1].state = "deleted".into();
         let choose = |at, wanted, all: &[SnapshotRow]| {
             let Choice { snapshot, note } = choose(&source, at, wanted, all)?;
-            Ok::<_, holdfast_net::Fault>((snapshot.sequence, note.unwrap_or_default()))
+            Ok::<_, holdfast_core::Fault>((snapshot.sequence, note.unwrap_or_default()))
         };
         let (sequence, note) = choose(At::Latest, LatestRule::Files, &all).unwrap();
         assert!(sequence == 4 && note.contains("partial"), "{sequence} {note}");

@@ -23,6 +23,5 @@ pub mod search;
 mod streams;
 pub mod undo;
 
-pub use holdfast_restore::fault as error;
 pub use notice::{Notice, Notices};
 pub use streams::{open_journal, open_streams};

@@ -1,12 +1,11 @@
 //! Records the origin of each source's snapshots: their vaults, and the agent keys that signed them. Anyone with a
 //! vault's keys can create snapshots under any source name, and a compromised controller can present them.
 
-use crate::{
-    Notices,
-    context::Context,
-    error::{Result, denied, invalid, lift, lift_display},
+use crate::{Notices, context::Context};
+use holdfast_core::{
+    Fault, Result, VaultId,
+    fault::{denied, invalid},
 };
-use holdfast_core::VaultId;
 use holdfast_net::durable;
 use holdfast_repo::RootClear;
 use serde::{Deserialize, Serialize};
@@ -43,7 +42,7 @@ impl Context {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| invalid(format!("read {}: {e}", path.display())))?,
             Err(_) if !path.exists() => Origins::new(),
-            Err(e) => return Err(lift(e)),
+            Err(e) => return Err(Fault::from(e)),
         };
         let source = &root.source;
         let vaults = origins.entry(source.to_string()).or_default();
@@ -76,8 +75,8 @@ impl Context {
             signers.remove(0);
         }
         signers.push(signer);
-        let bytes = serde_json::to_vec(&origins).map_err(lift_display)?;
-        durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(lift)
+        let bytes = serde_json::to_vec(&origins).map_err(invalid)?;
+        durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(Fault::from)
     }
 }
 

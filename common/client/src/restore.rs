@@ -24,14 +24,12 @@ use crate::{
     address::{Address, At, parse_at},
     cluster::Cluster,
     data::Opener,
-    error::{Result, invalid, lift},
     format,
     latest::Purpose,
     losses,
 };
-use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, Fault, Name, Result, SnapshotId, SourceRef, fault::invalid};
 use holdfast_driver_postgres::restore::Backup;
-use holdfast_net::Fault;
 use holdfast_restore::{RestoreError, Snapshot, latest::Scope, shown};
 use serde::Serialize;
 use std::os::unix::ffi::OsStrExt as _;
@@ -296,7 +294,7 @@ async fn find_postgres_backup(snapshot: &Snapshot, files: &FileOptions) -> Resul
     Backup::find(snapshot).await.map_err(|error| {
         // Suggest `--layout files` only if the backup is at fault; it does not help with a network error.
         let is_backup_error = !matches!(error, RestoreError::Fetch(_));
-        let fault = lift(error);
+        let fault = Fault::from(error);
         if is_backup_error {
             fault.with_hint(
                 "use --layout files to restore the backup's plain files, or choose another snapshot",

@@ -13,8 +13,7 @@ pub use snapshot::{LostItemRow, ProblemRow, SnapshotRow};
 pub use test_restore::{TestReportRow, TestSummaryRow};
 pub use vault::VaultRow;
 
-use crate::error::{Result, internal};
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Result, SourceRef, fault::internal};
 use holdfast_proto::v1;
 
 /// Parses an ID from its wire form.

@@ -1,13 +1,8 @@
 //! Searches file names in many snapshots. Names are encrypted, so this runs where the keys are.
 
-use crate::{
-    cluster::Cluster,
-    data::Opener,
-    error::{Result, lift},
-    rows::SnapshotRow,
-};
+use crate::{cluster::Cluster, data::Opener, rows::SnapshotRow};
 use futures::{StreamExt as _, stream};
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Result};
 use holdfast_restore::{
     find::{Query, Version, find},
     shown,
@@ -62,7 +57,7 @@ pub async fn search(
                 }
             }
         }
-        let versions = find(snapshots, query.clone()).await.map_err(lift)?;
+        let versions = find(snapshots, query.clone()).await?;
         matches.unreadable += versions.problems.count;
         for problem in versions.problems.listed {
             cluster.notices.warn(format!(

@@ -2,11 +2,10 @@
 
 use crate::{
     cluster::{Cluster, pages, wire_source},
-    error::{Result, lift},
     rows::JournalFileRow,
 };
-use holdfast_core::{SourceRef, VaultId, limits::MESSAGE_MAX};
-use holdfast_driver_postgres::restore::Generation;
+use holdfast_core::{Generation, Result, SourceRef, VaultId, limits::MESSAGE_MAX};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_restore::{
     ChunkReader, ExpiredRanges, GrpcJournalRoots, GrpcSource, Journal, JournalFile, StreamReader, read_tail,
@@ -33,9 +32,7 @@ pub async fn open_journal(
 ) -> Result<Journal> {
     let connection = &cluster.connection;
     // The stream tail is read first, because its frames may move into a page during the listing.
-    let tail = read_tail(connection.clone(), source, generation)
-        .await
-        .map_err(lift)?;
+    let tail = read_tail(connection.clone(), source, generation).await?;
     let generation = generation.map_or(tail.generation, |generation| generation.0);
     let expired = Mutex::new(None);
     let listed = pages(|after| async {
@@ -45,7 +42,11 @@ pub async fn open_journal(
             generation: Some(generation),
         };
         let mut client = DataServiceClient::new(connection.clone()).max_decoding_message_size(MESSAGE_MAX);
-        let answer = client.browse_journal(request).await?.into_inner();
+        let answer = client
+            .browse_journal(request)
+            .await
+            .map_err(from_status)?
+            .into_inner();
         if let Some(found) = ExpiredRanges::from_wire(answer.expired) {
             *expired.lock() = Some(found);
         }
@@ -58,7 +59,7 @@ pub async fn open_journal(
     let files = journal_files(rows.collect::<Result<_>>()?);
     // The keys are fetched last, so that they include the epoch of every frame and page.
     let keys = Arc::new(cluster.vault_keys(vault).await?);
-    let blobs = GrpcSource::new(vec![connection.clone()], vault).map_err(lift)?;
+    let blobs = GrpcSource::new(vec![connection.clone()], vault)?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(&keys));
     let roots = GrpcJournalRoots::new(connection.clone(), keys);
     let journal = Journal::new(source.clone(), files, Arc::new(roots), reader);

@@ -3,11 +3,10 @@
 use crate::{
     address::{Address, At},
     cluster::Cluster,
-    error::{Result, invalid},
     events::Bases,
     restore::{FileOptions, RecoveryOptions, RestoreRequest, select_replay},
 };
-use holdfast_core::{SourceRef, StreamPosition};
+use holdfast_core::{Result, SourceRef, StreamPosition, fault::invalid};
 use holdfast_restore::{
     Journal, Snapshot, StreamReader,
     latest::Scope,

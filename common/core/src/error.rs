@@ -1,5 +1,6 @@
 //! Error kinds, and the table that maps them to gRPC status codes and exit codes.
 
+use crate::fault::Origin;
 use serde::{Deserialize, Serialize};
 
 /// A coarse classification of errors; enough for a caller to decide what to do next.
@@ -46,7 +47,7 @@ pub enum ErrorKind {
     Internal,
 }
 
-/// An error that has an `ErrorKind`.
+/// An error on whose variants callers match. It converts to a [`Fault`](crate::Fault).
 pub trait HasKind: std::error::Error {
     /// The kind of this error.
     fn kind(&self) -> ErrorKind;
@@ -55,6 +56,11 @@ pub trait HasKind: std::error::Error {
     /// cause.
     fn hint(&self) -> Option<String> {
         None
+    }
+
+    /// Where this error arose.
+    fn origin(&self) -> Origin {
+        Origin::Local
     }
 }
 

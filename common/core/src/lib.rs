@@ -7,6 +7,7 @@ mod clock;
 pub mod cluster_generation;
 mod console;
 mod error;
+pub mod fault;
 mod generation;
 mod host_limits;
 mod id;
@@ -29,6 +30,7 @@ pub use accounts::Accounts;
 pub use clock::{Clock, ManualClock, SystemClock, UnixMillis, now, unix_millis};
 pub use console::{escape, escape_lines, message, report};
 pub use error::{ErrorKind, HasKind};
+pub use fault::{Fault, Result};
 pub use generation::Generation;
 pub use host_limits::{HostLimits, IoClass, nice_of_weight, weight_of_nice};
 pub use id::{

@@ -1,6 +1,6 @@
 //! Asks the controllers for the sources of a replicated PostgreSQL cluster, and for their members.
 
-use crate::error::Result;
+use holdfast_core::Result;
 use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_proto::v1::{
     FindClusterRequest, FindClusterResponse, registration_service_client::RegistrationServiceClient,

@@ -4,33 +4,24 @@
 pub mod actions;
 pub mod commands;
 pub mod drop_in;
-pub mod git;
 pub mod journald;
-pub mod postgres;
 mod sections;
-mod server_settings;
-pub mod volumes;
 
-pub use sections::Sections;
-pub use server_settings::ServerFiles;
-pub use server_settings::ServerSettings;
+pub use sections::{AnyTable, Sections, Table, Tables};
 
 use crate::{
-    config::journald::JournaldConfig,
     config::{
-        actions::{ActionConfig, CheckConfig, StandbyConfig},
+        actions::ActionConfig,
         commands::{CommandConfig, HooksConfig},
-        postgres::ClusterConfig,
+        journald::JournaldConfig,
     },
     engine::Levels,
-    error::{AgentError, Result},
 };
-use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
+use holdfast_core::{Fault, Name, Result, fault, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};
-use sections::WithSections;
 use serde::{Deserialize, de::DeserializeOwned};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     path::{Path, PathBuf},
 };
 
@@ -79,12 +70,6 @@ pub struct Config {
     pub test_pressure_limit: Option<u8>,
     /// Whether the controllers may list this host's servers and file systems. On by default.
     pub discovery: Option<bool>,
-    /// Remote Git repositories that may be backed up, by name.
-    #[serde(default)]
-    pub git: BTreeMap<Name, crate::config::git::RemoteConfig>,
-    /// PostgreSQL clusters that may be backed up, by name. Empty by default.
-    #[serde(default)]
-    pub postgres: BTreeMap<Name, ClusterConfig>,
     /// The commands of command sources, by source name.
     #[serde(default)]
     pub command: BTreeMap<Name, CommandConfig>,
@@ -94,27 +79,6 @@ pub struct Config {
     /// Commands that recovery plans may run, by name.
     #[serde(default)]
     pub action: BTreeMap<Name, ActionConfig>,
-    /// Checks that recovery plans may run, by name.
-    #[serde(default)]
-    pub check: BTreeMap<Name, CheckConfig>,
-    /// PostgreSQL standbys that recovery plans may build and promote, by name.
-    #[serde(default)]
-    pub standby: BTreeMap<Name, StandbyConfig>,
-    /// Redis and Valkey instances that may be backed up, by name.
-    #[serde(default)]
-    pub redis: BTreeMap<Name, holdfast_redis::InstanceConfig>,
-    /// PostgreSQL servers that may be dumped, by name.
-    #[serde(default)]
-    pub postgres_dump: BTreeMap<Name, holdfast_dump::ServerConfig>,
-    /// Kubernetes clusters that may be backed up, by name.
-    #[serde(default)]
-    pub kubernetes: BTreeMap<Name, holdfast_kubernetes::ClusterConfig>,
-    /// Docker and Podman volumes that may be backed up or restored, by name.
-    #[serde(default)]
-    pub volumes: BTreeMap<Name, volumes::VolumesConfig>,
-    /// S3 buckets and Azure containers that may be backed up or restored into, by name.
-    #[serde(default)]
-    pub bucket: BTreeMap<Name, holdfast_bucket_spec::BucketConfig>,
     /// Whether log sources may read the systemd journal, and from where.
     #[serde(default)]
     pub journald: JournaldConfig,
@@ -126,7 +90,7 @@ pub struct Config {
     /// Settings of the backup engine.
     #[serde(default)]
     pub pipeline: Pipeline,
-    /// The `[KIND.NAME]` sections of all other source kinds. See [`Config::section`].
+    /// The sections that a [`Table`] reads.
     #[serde(skip)]
     pub sections: Sections,
 }
@@ -185,11 +149,8 @@ impl Pipeline {
 
 impl Config {
     /// Reads and validates a configuration file and its drop-in files.
-    pub fn load(path: &Path) -> Result<Self> {
-        let mut config = Self::read(path)?;
-        config
-            .check()
-            .map_err(|reason| AgentError::Invalid(format!("{}: {reason}", path.display())))?;
+    pub fn load(path: &Path, tables: Tables) -> Result<Self> {
+        let mut config = Self::read(path, tables)?;
         drop_in::load_into(&mut config, path)?;
         if config.test_restores.is_some() && config.scratch.is_none() {
             config.scratch = Some(default_scratch(&config.state_dir));
@@ -197,21 +158,13 @@ impl Config {
         Ok(config)
     }
 
-    /// Reads a configuration file without its drop-in files, and without validating it.
-    fn read(path: &Path) -> Result<Self> {
-        let WithSections::<Self>(config, sections) = settings::load(path)?;
-        Ok(Self { sections, ..config })
-    }
-
-    /// Returns the section `[KIND.NAME]` of a kind whose descriptor has `check_section`.
-    pub fn section<T: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<T> {
-        let section = self
-            .sections
-            .get(kind)
-            .and_then(|sections| named(sections, name))
-            .ok_or_else(|| AgentError::no_section(kind, name, ""))?;
-        holdfast_kind::document::section(section)
-            .map_err(|reason| AgentError::Invalid(format!("[{kind}.{name}]: {reason}")))
+    /// Reads and validates a configuration file without its drop-in files.
+    fn read(path: &Path, tables: Tables) -> Result<Self> {
+        let (mut config, sections) = settings::load_with(path, |text| Sections::parse::<Self>(text, tables))?;
+        config.sections = Sections::new(tables);
+        let checked = config.check().and_then(|()| config.sections.add(&sections));
+        checked.map_err(|reason| fault::invalid(format!("{}: {reason}", path.display())))?;
+        Ok(config)
     }
 
     /// Returns the configuration that a running agent uses after reloading `new`, and the names of the changed settings
@@ -247,7 +200,7 @@ impl Config {
         if self.test_pressure_limit > Some(100) {
             return Err("`test_pressure_limit` must be a percentage from 0 to 100".into());
         }
-        check_each("git", &self.git, git::RemoteConfig::check)?;
+
         let dirs = self
             .allow
             .iter()
@@ -260,11 +213,11 @@ impl Config {
             return Err(format!("{} is not an absolute path", relative.display()));
         }
         self.check_named_sections()?;
-        self.check_postgres_sections()?;
+
         self.check_pipeline()
     }
 
-    /// Validates the `[KIND.NAME]` sections, other than those for Git and PostgreSQL clusters.
+    /// Validates the sections that define commands.
     fn check_named_sections(&self) -> std::result::Result<(), String> {
         check_each("command", &self.command, CommandConfig::check)?;
         for (name, hooks) in &self.hooks {
@@ -272,48 +225,7 @@ impl Config {
                 .check(name)
                 .map_err(|reason| format!("[hooks.{name}]: {reason}"))?;
         }
-        check_each("action", &self.action, ActionConfig::check)?;
-        check_each("check", &self.check, CheckConfig::check)?;
-        check_each("standby", &self.standby, StandbyConfig::check)?;
-        check_each("redis", &self.redis, holdfast_redis::InstanceConfig::check)?;
-        check_each("postgres_dump", &self.postgres_dump, holdfast_dump::Server::new)?;
-        check_each("bucket", &self.bucket, holdfast_bucket_spec::BucketConfig::check)?;
-        check_each("volumes", &self.volumes, volumes::VolumesConfig::check)?;
-        check_each(
-            "kubernetes",
-            &self.kubernetes,
-            holdfast_kubernetes::ClusterConfig::check,
-        )?;
-        for kind in holdfast_specs::all() {
-            if let (Some(check), Some(sections)) = (kind.document.check_section, self.sections.get(kind.name))
-            {
-                check_each(kind.name, sections, check)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn check_postgres_sections(&self) -> std::result::Result<(), String> {
-        let mut assigned_sources = BTreeSet::new();
-        for (name, cluster) in &self.postgres {
-            if let Some(source) = &cluster.source
-                && !assigned_sources.insert(source)
-            {
-                return Err(format!(
-                    "[postgres.{name}]: another section is already assigned to source {source}"
-                ));
-            }
-            cluster
-                .settings()
-                .map_err(|reason| format!("[postgres.{name}]: {reason}"))?;
-            cluster
-                .check_spool()
-                .map_err(|reason| format!("[postgres.{name}]: {reason}"))?;
-            cluster
-                .check_paths()
-                .map_err(|reason| format!("[postgres.{name}]: {reason}"))?;
-        }
-        Ok(())
+        check_each("action", &self.action, ActionConfig::check)
     }
 
     fn check_pipeline(&self) -> std::result::Result<(), String> {
@@ -348,6 +260,21 @@ fn check_each<S, T, E: std::fmt::Display>(
     Ok(())
 }
 
+/// `agent.toml` lacks the section `[table.name]`. `content` is empty, or a phrase such as "with `url`".
+pub fn no_section(table: &str, name: impl std::fmt::Display, content: &str) -> Fault {
+    let space = if content.is_empty() { "" } else { " " };
+    fault::denied(format!(
+        "agent.toml has no section [{table}.{name}]; add it{space}{content} and reload the agent"
+    ))
+}
+
+/// The section `[table.name]` lacks `allow_restore`.
+pub fn restore_not_allowed(table: &str, name: impl std::fmt::Display) -> Fault {
+    fault::denied(format!(
+        "restores into [{table}.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
+    ))
+}
+
 /// Returns the section `name` of a table. An invalid name has no section.
 pub fn named<'c, T>(sections: &'c BTreeMap<Name, T>, name: &str) -> Option<&'c T> {
     sections.get(&name.parse::<Name>().ok()?)
@@ -360,7 +287,7 @@ mod tests {
     fn load(text: &str) -> Result<Config> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), text).unwrap();
-        Config::load(file.path())
+        Config::load(file.path(), &[])
     }
 
     #[test]
@@ -413,45 +340,5 @@ mod tests {
         let (applied, needs_restart) =
             running.reloaded(load("state_dir = '/x'\nsocket = '/run/t'\nallow = ['/srv']").unwrap());
         assert!(needs_restart.is_empty() && applied.socket == Some("/run/t".into()));
-    }
-
-    #[test]
-    fn postgres_sections_are_validated() {
-        let cluster = |lines: &str| load(&format!("state_dir = '/x'\n[postgres.main]\n{lines}"));
-        let config = cluster("connection = 'host=/tmp port=5433'\npassword_file = '/etc/p'").unwrap();
-        assert_eq!(
-            config.postgres.keys().map(Name::as_str).collect::<Vec<_>>(),
-            ["main"]
-        );
-        assert!(cluster("").is_ok());
-        let spool = |lines| {
-            cluster(lines)
-                .unwrap()
-                .postgres
-                .values()
-                .next()
-                .and_then(|c| c.spool)
-        };
-        assert_eq!(spool(""), None);
-        assert_eq!(spool("spool = '1GiB'"), Some(holdfast_core::Size(1 << 30)));
-        for (lines, expected) in [
-            ("conection = ''", "conection"),
-            ("connection = 'port=none'", "[postgres.main]"),
-            ("password_file = 'p'", "absolute"),
-            ("spool = '1Gb'", "is not a unit"),
-            ("spool = 'lots'", "spool"),
-            ("spool = 1000", "32MiB"),
-            ("spool = '5TiB'", "4TiB"),
-            ("spool = -1", "spool"),
-            ("source = 'main'", "AGENT/SOURCE"),
-            (
-                "source = 'db1/main'\n[postgres.other]\nsource = 'db1/main'",
-                "already",
-            ),
-        ] {
-            let error = cluster(lines).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
-        }
-        assert!(load("state_dir = '/x'\n[postgres.\"Main DB\"]").is_err());
     }
 }

@@ -1,15 +1,14 @@
 //! What a source kind implements for the jobs of an agent.
 
 use crate::{
-    config::Config,
-    error::{AgentError, Result},
+    config::{AnyTable, Config},
     job_context::JobContext,
     setup::protect::record::AdminLogin,
     sources::{SourceKind, Work},
 };
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use holdfast_core::{JobId, Name, SnapshotId, SourceRef};
+use holdfast_core::{Fault, JobId, Name, Result, SnapshotId, SourceRef, fault};
 use holdfast_proto::v1::{CheckFinding, DrillRestoreWork, FilesSpec, SourceSpec};
 use holdfast_restore::{
     RestoreError, RestoreOptions, Snapshot, StreamReader,
@@ -27,6 +26,11 @@ pub const STREAM_NOT_TESTED: &str = "stream_not_tested";
 /// [`Self::restorer`].
 #[async_trait]
 pub trait AgentDriver: Sync {
+    /// The kind's sections of `agent.toml`.
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        Vec::new()
+    }
+
     /// Validates the settings of a source.
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>>;
 
@@ -151,8 +155,8 @@ pub struct UndoLogin {
 
 impl UndoLogin {
     /// The error for a section that does not exist.
-    pub fn no_section(&self) -> AgentError {
-        AgentError::Invalid(format!(
+    pub fn no_section(&self) -> Fault {
+        fault::invalid(format!(
             "this host has no such PostgreSQL or Redis source: {}",
             self.section
         ))
@@ -219,8 +223,8 @@ pub fn scratch_name(job: JobId) -> String {
 }
 
 /// The error for a kind that this agent cannot watch for changes.
-pub fn cannot_watch(spec: &SourceSpec) -> AgentError {
-    AgentError::Invalid(format!(
+pub fn cannot_watch(spec: &SourceSpec) -> Fault {
+    fault::invalid(format!(
         "this agent cannot watch sources of kind {:?}; upgrade it",
         spec.kind
     ))

@@ -22,7 +22,6 @@ pub use walk::received::{Metadata, ReceivedTree};
 pub use walk::sorted::{FileHeader, PreviousTree, SortedTree};
 
 use crate::{
-    error::{AgentError, Result},
     limits::JobLimits,
     remote::Remote,
     selection::{MissingRoot, Selection},
@@ -36,7 +35,7 @@ use content::{
     stream::PendingStream,
 };
 use holdfast_core::{
-    ChunkId,
+    ChunkId, Fault, Result, fault,
     limits::{LISTED_LEFT_OUT_MAX, LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX, UPLOADS_IN_FLIGHT},
 };
 use holdfast_policy::{Measures, items::Inventory, selection::UNUSABLE_DATABASE};
@@ -267,7 +266,7 @@ pub(crate) struct Shared {
     omitted_count: AtomicU64,
     skipped_mounts: SkippedMounts,
     owners: Mutex<OwnerIds>,
-    failure: Mutex<Option<AgentError>>,
+    failure: Mutex<Option<Fault>>,
 }
 
 /// The user IDs and the group IDs that occur in the trees.
@@ -279,7 +278,7 @@ struct OwnerIds {
 
 impl Shared {
     /// Stops all threads. Only the first error is kept.
-    fn fail(&self, error: AgentError) {
+    fn fail(&self, error: Fault) {
         self.failure.lock().get_or_insert(error);
         self.cancel.store(true, Ordering::Relaxed);
         self.queue.stop();
@@ -293,9 +292,7 @@ impl Shared {
 
     fn check_cancelled(&self) -> Result<()> {
         if self.cancel.load(Ordering::Relaxed) {
-            return Err(AgentError::Interrupted(
-                "the job was cancelled or its lease expired".into(),
-            ));
+            return Err(fault::interrupted("the job was cancelled or its lease expired"));
         }
         Ok(())
     }
@@ -404,7 +401,7 @@ pub(crate) fn run_in_agent(
     shared.check_cancelled()?;
     let entries = top
         .take_finished()
-        .ok_or_else(|| AgentError::Internal("the directory scan did not finish".into()))?;
+        .ok_or_else(|| fault::internal("the directory scan did not finish"))?;
     live::check_unmerged(&shared);
     into_outcome(shared, entries)
 }
@@ -472,7 +469,7 @@ fn run_threads(shared: &Shared) {
                 .chain(&workers)
                 .find_map(|thread| thread.as_ref().err());
             let cause = failed.map_or_else(String::new, |error| format!(": {error}"));
-            shared.fail(AgentError::Internal(format!("cannot start a thread{cause}")));
+            shared.fail(fault::internal(format!("cannot start a thread{cause}")));
         }
         // A thread that panicked has already recorded the failure and stopped the others.
         for worker in workers.into_iter().flatten() {
@@ -493,7 +490,7 @@ impl Drop for StopOnPanic<'_> {
         if std::thread::panicking() {
             let name = std::thread::current().name().unwrap_or_default().to_owned();
             self.0
-                .fail(AgentError::Internal(format!("thread {name} failed; see the log")));
+                .fail(fault::internal(format!("thread {name} failed; see the log")));
         }
     }
 }

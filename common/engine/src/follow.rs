@@ -14,11 +14,10 @@ use crate::{
     blocking::blocking,
     cluster_sources,
     config::Config,
-    error::{AgentError, Result},
     journal::{self, Journal, Resume, StreamWriter, WriterOptions, page_interval, within},
     state::State,
 };
-use holdfast_core::{Name, SourceRef, StreamRange, UnixMillis};
+use holdfast_core::{Name, Result, SourceRef, StreamRange, UnixMillis, fault};
 use holdfast_net::client::{ClientTls, ConnectOptions, connect};
 use holdfast_proto::v1::{self, registration_service_client::RegistrationServiceClient};
 use parking_lot::Mutex;
@@ -73,7 +72,7 @@ impl FollowerContext {
         let shared = &self.shared;
         let _open_guard = shared.open_lock.lock().await;
         if self.stop.is_cancelled() {
-            return Err(AgentError::Interrupted("the follower was stopped".into()));
+            return Err(fault::interrupted("the follower was stopped"));
         }
         // Flush the previous writer without sealing a page; the new writer takes over its stream tail.
         shared.end_writer(false).await;

@@ -3,16 +3,14 @@
 mod trace;
 
 use crate::{
-    cancel::cancelled,
-    config::Config,
-    engine::Stats,
-    error::{AgentError, Result},
-    lease::Outage,
-    limits::JobLimits,
-    setup::Setups,
+    cancel::cancelled, config::Config, engine::Stats, lease::Outage, limits::JobLimits, setup::Setups,
     state::State,
 };
-use holdfast_core::{HasKind as _, HostLimits, JobId, SourceRef, limits};
+use holdfast_core::{
+    Fault, HasKind as _, HostLimits, JobId, Result, SourceRef,
+    fault::{self, Origin},
+    limits,
+};
 use holdfast_net::client::{ClientTls, Connection, connect_pool_with_retries};
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobProgress, JobResult};
 use parking_lot::Mutex;
@@ -132,7 +130,7 @@ impl JobContext {
         let pool = connect_pool_with_retries(&self.state.addresses, &self.tls, DATA_CONNECTIONS, on_fault);
         tokio::select! {
             pool = pool => Ok(pool?),
-            () = self.cancelled() => Err(AgentError::Interrupted("the job was cancelled".into())),
+            () = self.cancelled() => Err(fault::interrupted("the job was cancelled")),
         }
     }
 
@@ -201,15 +199,25 @@ pub fn succeeded(findings: impl IntoIterator<Item = CheckFinding>) -> JobResult 
 }
 
 /// Builds the result of a failed job.
-pub fn failed(error: &AgentError) -> JobResult {
+pub fn failed(error: &Fault) -> JobResult {
     JobResult {
         state: "failed".into(),
-        error_kind: error.kind().as_str().into(),
+        error_kind: error.kind.as_str().into(),
         error: error
-            .to_string()
+            .message_with_hint()
             .chars()
             .take(limits::SLED_VALUE_MAX / 8)
             .collect(),
         ..JobResult::default()
+    }
+}
+
+/// Converts a failure to reach the controllers into `Interrupted`. Such a failure is not a problem of the source, so the
+/// job is retried.
+pub fn or_interruption(error: Fault) -> Fault {
+    if error.kind.is_transient() && error.origin == Origin::Local {
+        fault::interrupted(error)
+    } else {
+        error
     }
 }

@@ -10,6 +10,7 @@ mod shared;
 mod writer;
 mod zeros;
 
+pub use pages::ArchivedFile;
 pub use resume::Resume;
 pub(crate) use resume::{journal_end, tail_end};
 pub use sealing::{FileMetadata, PageFile, SealedFile, Sealing, piece_lengths};

@@ -2,10 +2,10 @@
 //! slow link would arrive too late.
 
 use crate::{remote::data_client, state::State};
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault};
 use holdfast_net::{
-    Fault,
     client::{ClientTls, ConnectOptions, Connection, connect},
+    status::from_status,
 };
 use holdfast_proto::v1::{RenewLeaseRequest, SessionRef};
 use parking_lot::Mutex;
@@ -90,6 +90,9 @@ async fn renew_once(
     let request = RenewLeaseRequest {
         session: Some(session.clone()),
     };
-    data_client(open.clone()).renew_lease(request).await?;
+    data_client(open.clone())
+        .renew_lease(request)
+        .await
+        .map_err(from_status)?;
     Ok(())
 }

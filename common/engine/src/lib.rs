@@ -10,7 +10,6 @@ pub mod config;
 pub mod detect;
 pub mod driver;
 pub mod engine;
-pub mod error;
 pub mod follow;
 pub mod job_context;
 pub mod journal;

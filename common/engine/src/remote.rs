@@ -2,15 +2,11 @@
 
 mod direct;
 
-use crate::{
-    cancel::cancelled,
-    error::{AgentError, Result},
-    limits::JobLimits,
-};
+use crate::{cancel::cancelled, limits::JobLimits};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use holdfast_core::{ChunkId, PackId, VaultId, limits};
-use holdfast_net::{Fault, client::Connection, retry::Backoff};
+use holdfast_core::{ChunkId, Fault, PackId, Result, VaultId, fault, limits};
+use holdfast_net::{client::Connection, retry::Backoff, status::from_status};
 use holdfast_proto::v1::{
     FetchRequest, GetUploadStateRequest, QueryRequest, SessionRef, UploadFrame, UploadHeader,
     data_service_client::DataServiceClient, upload_frame,
@@ -132,9 +128,7 @@ impl GrpcRemote {
         self.handle.block_on(async {
             tokio::select! {
                 outcome = attempts => outcome,
-                () = cancelled(&self.cancel) => Err(AgentError::Interrupted(
-                    "the job was cancelled or its lease expired".into(),
-                )),
+                () = cancelled(&self.cancel) => Err(fault::interrupted("the job was cancelled or its lease expired")),
             }
         })
     }
@@ -157,7 +151,7 @@ impl GrpcRemote {
             }
             // Older controllers do not keep partial uploads.
             Err(status) if status.code() == Code::Unimplemented => Ok(0),
-            Err(status) => Err(status.into()),
+            Err(status) => Err(from_status(status)),
         }
     }
 }
@@ -184,12 +178,15 @@ impl Remote for GrpcRemote {
                 session: Some(self.session.clone()),
                 ids: concat_ids(ids),
             };
-            let response =
-                self.retry(async |mut client| Ok(client.query(request.clone()).await?.into_inner()))?;
+            let response = self.retry(async |mut client| {
+                Ok(client
+                    .query(request.clone())
+                    .await
+                    .map_err(from_status)?
+                    .into_inner())
+            })?;
             if response.known.len() < ids.len().div_ceil(8) {
-                return Err(AgentError::Internal(
-                    "a query returned fewer results than requested".into(),
-                ));
+                return Err(fault::internal("a query returned fewer results than requested"));
             }
             // The response has one bit per ID, least significant bit first.
             all.extend((0..ids.len()).map(|i| response.known[i / 8] >> (i % 8) & 1 == 1));
@@ -206,9 +203,13 @@ impl Remote for GrpcRemote {
                 ..FetchRequest::default()
             };
             let blobs = self.retry(async |mut client| {
-                let mut stream = client.fetch(request.clone()).await?.into_inner();
+                let mut stream = client
+                    .fetch(request.clone())
+                    .await
+                    .map_err(from_status)?
+                    .into_inner();
                 let mut blobs = Vec::with_capacity(ids.len());
-                while let Some(message) = stream.message().await? {
+                while let Some(message) = stream.message().await.map_err(from_status)? {
                     blobs.extend(
                         message
                             .blobs
@@ -222,9 +223,7 @@ impl Remote for GrpcRemote {
                 Ok(blobs)
             })?;
             if blobs.len() != ids.len() {
-                return Err(AgentError::Internal(
-                    "a fetch returned the wrong number of blobs".into(),
-                ));
+                return Err(fault::internal("a fetch returned the wrong number of blobs"));
             }
             all.extend(blobs);
         }
@@ -255,7 +254,7 @@ impl Remote for GrpcRemote {
                 body: Some(upload_frame::Body::Data(data)),
             });
             let frames = futures::stream::iter([header]).chain(data);
-            client.upload_pack(frames).await?;
+            client.upload_pack(frames).await.map_err(from_status)?;
             Ok(())
         })
     }

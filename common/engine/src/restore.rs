@@ -1,8 +1,7 @@
 //! The rules and findings that the restore jobs of all source kinds share.
 
-use crate::job_context::JobContext;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::{RestoreReport, Snapshot, shown};
+use holdfast_restore::{RestoreReport, shown};
 
 /// The label of a finding that names a restored path or volume, for `protect recovered`.
 pub const RESTORED_ITEM: &str = "restored-item";
@@ -10,22 +9,6 @@ pub const RESTORED_ITEM: &str = "restored-item";
 pub const RESTORED_SELECTION: &str = "restored-selection";
 /// Maximum number of entries listed in the finding about privileges that were not restored.
 const LISTED_PRIVILEGES_MAX: usize = 10;
-
-/// Whether this host created the snapshot, in which case restoring its privileges grants nothing new.
-///
-/// The controllers accept a source's snapshots only from its agent, so the agent's name is normally enough. The signing
-/// key is not compared then, because it changes each time the agent joins. A PostgreSQL source also accepts snapshots
-/// from its member agents, so for such a source the signer must match too.
-pub fn is_own_snapshot(context: &JobContext, snapshot: &Snapshot) -> bool {
-    let (public_root, state) = (&snapshot.root().clear, &context.state);
-    let mut clusters = context.config.postgres.iter();
-    let may_have_members = clusters.any(|(name, cluster)| match &cluster.source {
-        Some(source) => *source == public_root.source,
-        None => *name == public_root.source.source,
-    });
-    public_root.source.agent == state.membership.name
-        && (public_root.signer == state.signing.public() || !may_have_members)
-}
 
 /// The finding that lists the entries whose privileges were not restored, up to a limit.
 pub fn privileges_finding(report: &RestoreReport) -> Option<CheckFinding> {

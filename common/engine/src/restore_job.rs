@@ -4,13 +4,12 @@ pub mod journal;
 
 use crate::{
     cancel::cancelled,
-    error::{AgentError, Result, error_with_hint, to_agent_error},
     job_context::{JobContext, succeeded},
     limits::JobLimits,
     resources::pressure::Gate,
 };
 use async_trait::async_trait;
-use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef};
+use holdfast_core::{ChunkId, ErrorKind, Fault, PackId, Result, SnapshotId, SourceRef, fault};
 use holdfast_net::client::Connection;
 use holdfast_proto::v1::{JobResult, RunStats};
 use holdfast_restore::{
@@ -67,9 +66,7 @@ impl OpenSnapshot {
     /// Fails if the snapshot belongs to another source than the job's.
     pub fn check_source(&self, source: &SourceRef) -> Result<()> {
         if self.snapshot.root().clear.source != *source {
-            return Err(AgentError::Invalid(
-                "the snapshot belongs to another source".into(),
-            ));
+            return Err(fault::invalid("the snapshot belongs to another source"));
         }
         Ok(())
     }
@@ -84,7 +81,7 @@ pub struct SecondaryStore {
 
 /// Parses the snapshot ID in a job's specification.
 pub fn snapshot_id(bytes: &[u8]) -> Result<SnapshotId> {
-    SnapshotId::try_from(bytes).map_err(AgentError::invalid)
+    SnapshotId::try_from(bytes).map_err(fault::invalid)
 }
 
 /// Opens a snapshot for a job. Reads obey the job's bandwidth limit and stop when the job is cancelled.
@@ -110,11 +107,9 @@ pub async fn open_gated(
 ) -> Result<OpenSnapshot> {
     let name = store.as_ref().map_or("", |store| store.name.as_str());
     let connections = context.connect_data().await?;
-    let (root, _) = GrpcSource::root_from(connections[0].clone(), id, name)
-        .await
-        .map_err(to_agent_error)?;
+    let (root, _) = GrpcSource::root_from(connections[0].clone(), id, name).await?;
     let keys = context.state.keys_for_root(&root);
-    let source = GrpcSource::new(connections.clone(), keys.vault()).map_err(to_agent_error)?;
+    let source = GrpcSource::new(connections.clone(), keys.vault())?;
     let source = ThrottledSource {
         source: source.only_from(name),
         limits: Arc::clone(&context.limits),
@@ -122,10 +117,10 @@ pub async fn open_gated(
         snapshot: id,
         cancel: Arc::clone(&context.cancel),
     };
-    let snapshot = Snapshot::open(&root, Arc::new(source), keys).map_err(to_agent_error)?;
+    let snapshot = Snapshot::open(&root, Arc::new(source), keys)?;
     if snapshot.root().clear.snapshot != id {
-        return Err(AgentError::Invalid(
-            "the controllers returned the root of a different snapshot".into(),
+        return Err(fault::invalid(
+            "the controllers returned the root of a different snapshot",
         ));
     }
     Ok(OpenSnapshot {
@@ -265,14 +260,14 @@ pub fn allowed_targets(context: &JobContext) -> AllowedTargets {
 pub fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()> {
     let is_normalized = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
     if !is_normalized {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "target {}: use an absolute path without '..'",
             target.display()
         )));
     }
-    match allowed.find(target).map_err(AgentError::io("resolve", target))? {
+    match allowed.find(target).map_err(fault::io_at("resolve", target))? {
         Some(_) => Ok(()),
-        None => Err(error_with_hint(RestoreError::NotAllowed {
+        None => Err(Fault::from(RestoreError::NotAllowed {
             place: target.display().to_string(),
         })),
     }

@@ -2,11 +2,10 @@
 
 use crate::{
     config::{Config, drop_in::fingerprint},
-    error::{AgentError, Result},
     state::Layout,
 };
-use holdfast_core::ErrorKind;
-use holdfast_net::{Fault, durable, retry::Backoff};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
+use holdfast_net::{durable, retry::Backoff};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -73,7 +72,7 @@ impl RunningAgent {
             if signalled.replace(agent.pid) != Some(agent.pid)
                 && let Some(pid) = i32::try_from(agent.pid).ok().and_then(Pid::from_raw)
             {
-                kill_process(pid, Signal::HUP).map_err(AgentError::io("reload", &agent.config))?;
+                kill_process(pid, Signal::HUP).map_err(fault::io_at("reload", &agent.config))?;
             }
             if !backoff.pause().await {
                 let fault = Fault::new(

@@ -2,28 +2,33 @@
 //! directories that are never read.
 
 mod databases;
+mod entry_action;
 mod excludes;
 pub mod git;
 mod headerless;
 mod left_out;
 mod links;
 mod mounts;
-pub mod postgres;
+pub mod paged;
 mod read_from;
 mod rules;
 
+pub use entry_action::EntryAction;
 pub use excludes::Excludes;
 pub use headerless::has_lost_header;
 pub use links::is_system_path;
 pub use mounts::is_pseudo;
 pub(crate) use mounts::unescape as unescape_mount_field;
 pub(crate) use read_from::Absent;
-pub use rules::{EntryAction, Rules};
+pub use rules::Rules;
 
-use crate::error::{AgentError, Result};
 use databases::Databases;
 pub(crate) use databases::has_database_name;
 use excludes::Patterns;
+use holdfast_core::{
+    Fault, Result,
+    fault::{self, FileError},
+};
 use holdfast_fs::place_of;
 use holdfast_proto::v1::FilesSpec;
 use mounts::{MountPoints, MountTable};
@@ -67,7 +72,7 @@ impl Root {
     /// Opens `dir` as the root of the tree `name`. The caller must check that `agent.toml` allows reading it.
     pub fn at(name: &str, dir: &Path, rules: Rules) -> Result<Self> {
         let opened =
-            rustix::fs::open(dir, OPEN_DIR_FLAGS, Mode::empty()).map_err(AgentError::io("open root", dir))?;
+            rustix::fs::open(dir, OPEN_DIR_FLAGS, Mode::empty()).map_err(fault::io_at("open root", dir))?;
         Self::from_open_dir(name, &opened, dir, rules)
     }
 
@@ -75,7 +80,7 @@ impl Root {
     pub fn from_open_dir(name: &str, dir: &OwnedFd, display_path: &Path, rules: Rules) -> Result<Self> {
         // Open the directory again, so that this descriptor has its own listing position.
         let dir = rustix::fs::openat(dir, ".", OPEN_DIR_FLAGS, Mode::empty())
-            .map_err(AgentError::io("open root", display_path))?;
+            .map_err(fault::io_at("open root", display_path))?;
         let stat = stat_root_dir(&dir, display_path)?;
         Ok(Self {
             path: name.as_bytes().to_vec(),
@@ -126,7 +131,7 @@ impl Selection {
     /// Checks a source's settings against the allowed directories, and opens its roots. `own_dirs` are never read.
     pub fn open(spec: &FilesSpec, allow: &[PathBuf], own_dirs: &[PathBuf]) -> Result<Self> {
         if spec.roots.is_empty() || spec.roots.len() > ROOTS_MAX {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "a file source must have 1 to {ROOTS_MAX} roots"
             )));
         }
@@ -135,10 +140,13 @@ impl Selection {
         for root in &spec.roots {
             match open_root(root, &patterns, allow) {
                 Ok(root) => roots.push(root),
-                Err(AgentError::Io { path, source, .. }) => {
-                    missing.push(MissingRoot { path, reason: source })
-                }
-                Err(error) => return Err(error),
+                Err(error) => match error.downcast::<FileError>() {
+                    Some(FileError { path, source, .. }) => missing.push(MissingRoot {
+                        path: path.clone(),
+                        reason: std::io::Error::new(source.kind(), source.to_string()),
+                    }),
+                    None => return Err(error),
+                },
             }
         }
         if roots.is_empty() {
@@ -190,10 +198,10 @@ fn dir_identities(dirs: &[PathBuf]) -> Vec<(u64, u64)> {
 
 /// Builds the error for a source without any usable root. It gives the first root's error and the number of other
 /// failed roots.
-fn all_roots_missing_error(missing: Vec<MissingRoot>) -> AgentError {
+fn all_roots_missing_error(missing: Vec<MissingRoot>) -> Fault {
     let others = missing.len().saturating_sub(1);
     let Some(MissingRoot { path, reason }) = missing.into_iter().next() else {
-        return AgentError::Invalid("the source has no root".into());
+        return fault::invalid("the source has no root");
     };
     let is_pattern = path.to_string_lossy().contains(['*', '?']);
     let rest = match others {
@@ -209,11 +217,7 @@ fn all_roots_missing_error(missing: Vec<MissingRoot>) -> AgentError {
         ""
     };
     let text = format!("{reason}{rest}{hint}");
-    AgentError::Io {
-        action: "open root",
-        path,
-        source: std::io::Error::new(reason.kind(), text),
-    }
+    fault::io_at("open root", &path)(std::io::Error::new(reason.kind(), text))
 }
 
 /// Opens a root. Also returns its path with symbolic links resolved.
@@ -224,18 +228,18 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
             .components()
             .all(|c| !matches!(c, std::path::Component::ParentDir));
     if !is_normalized {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "root {root:?}: use an absolute path without '..'"
         )));
     }
     // Symbolic links in the root's own path are followed once, here. Their target must also be allowed.
-    let real_path = path.canonicalize().map_err(AgentError::io("open root", path))?;
+    let real_path = path.canonicalize().map_err(fault::io_at("open root", path))?;
     check_allowed(&real_path, allow)?;
-    let stat = rustix::fs::stat(&real_path).map_err(AgentError::io("open root", path))?;
+    let stat = rustix::fs::stat(&real_path).map_err(fault::io_at("open root", path))?;
     let kind = rustix::fs::FileType::from_raw_mode(stat.st_mode);
     let is_dir = kind.is_dir();
     if !is_dir && !kind.is_file() {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "root {root:?} is neither a directory nor a regular file; for a disk, specify its mount point"
         )));
     }
@@ -276,11 +280,11 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
 /// that triggers an automount.
 fn stat_root_dir(dir: &OwnedFd, display_path: &Path) -> Result<Stat> {
     if is_pseudo(dir) {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "root {display_path:?} is on a pseudo file system, which holds no data"
         )));
     }
-    rustix::fs::fstat(dir).map_err(AgentError::io("open root", display_path))
+    rustix::fs::fstat(dir).map_err(fault::io_at("open root", display_path))
 }
 
 const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -288,8 +292,8 @@ const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFl
 /// Opens a directory and returns its resolved path. `display_path` appears in errors.
 fn open_and_resolve(dir: &Path, display_path: &Path) -> Result<(OwnedFd, PathBuf)> {
     let dir = rustix::fs::open(dir, OPEN_DIR_FLAGS, Mode::empty())
-        .map_err(AgentError::io("open root", display_path))?;
-    let resolved = place_of(&dir).map_err(AgentError::io("resolve", display_path))?;
+        .map_err(fault::io_at("open root", display_path))?;
+    let resolved = place_of(&dir).map_err(fault::io_at("resolve", display_path))?;
     Ok((dir, resolved))
 }
 
@@ -309,7 +313,7 @@ pub fn check_allowed(path: &Path, allow: &[PathBuf]) -> Result<()> {
     if allowed {
         return Ok(());
     }
-    Err(AgentError::NotAllowed(format!(
+    Err(fault::denied(format!(
         "{} is not allowed on this host; add it to `allow` in agent.toml and reload the agent",
         path.display()
     )))

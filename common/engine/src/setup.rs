@@ -6,11 +6,11 @@ pub mod endpoint;
 pub mod protect;
 pub mod server;
 
-use crate::{config::Config, error::Result};
+use crate::config::Config;
 use async_trait::async_trait;
 use coverage::{Covered, HostSources};
 use discovery::Servers;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Result, SourceRef};
 use holdfast_proto::v1::DiscoveryReport;
 use protect::{Service, Subcommand, recovered::Recovered};
 use std::{path::PathBuf, sync::Arc};

@@ -10,8 +10,7 @@ pub mod writer;
 pub use interface::{Capture, Follower, SourceKind};
 pub use writer::SnapshotWriter;
 
-use crate::error::{AgentError, Result};
-use holdfast_core::Name;
+use holdfast_core::{Fault, Name, Result, fault};
 use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
 use serde::de::DeserializeOwned;
 
@@ -36,9 +35,8 @@ impl Work {
             (Some(files), None, None) => Ok(Self::Files(files)),
             (None, Some(postgres), None) => Ok(Self::Postgres(postgres)),
             (None, None, Some(spec)) => Ok(Self::Other(spec)),
-            _ => Err(AgentError::Invalid(
-                "the job does not specify exactly one source kind; upgrade the controllers and this agent"
-                    .into(),
+            _ => Err(fault::invalid(
+                "the job does not specify exactly one source kind; upgrade the controllers and this agent",
             )),
         }
     }
@@ -86,15 +84,15 @@ pub fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFi
 
 pub fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
     serde_json::from_str(json).map_err(|error| {
-        AgentError::Invalid(format!(
+        fault::invalid(format!(
             "this agent does not support the settings; upgrade it: {error}"
         ))
     })
 }
 
 /// The error for a kind that this agent does not have.
-pub fn unsupported(kind: &str) -> AgentError {
-    AgentError::Invalid(format!(
+pub fn unsupported(kind: &str) -> Fault {
+    fault::invalid(format!(
         "this agent does not support sources of kind {kind:?}; upgrade it"
     ))
 }

@@ -12,9 +12,8 @@ pub use published::Published;
 pub use shared_keys::member_password_file;
 pub(crate) use shared_keys::shared_keys_file;
 
-use crate::error::{AgentError, Result};
 use clock::ControllerClock;
-use holdfast_core::{ClusterId, JobId, Name, SourceRef, VaultId};
+use holdfast_core::{ClusterId, JobId, Name, Result, SourceRef, VaultId, fault};
 use holdfast_net::{
     client::{Addresses, merged},
     durable,
@@ -55,9 +54,7 @@ impl Membership {
     /// Fails if the source belongs to another agent.
     pub fn check_owns(&self, source: &SourceRef) -> Result<()> {
         if source.agent != self.name {
-            return Err(AgentError::NotAllowed(format!(
-                "{source} belongs to another agent"
-            )));
+            return Err(fault::denied(format!("{source} belongs to another agent")));
         }
         Ok(())
     }
@@ -219,14 +216,14 @@ impl State {
         let layout = Layout(dir);
         let membership_file = layout.membership();
         let has_joined = membership_file.try_exists();
-        if !has_joined.map_err(AgentError::io("inspect", &membership_file))? {
-            return Err(AgentError::Invalid(format!(
+        if !has_joined.map_err(fault::io_at("inspect", &membership_file))? {
+            return Err(fault::invalid(format!(
                 "{} contains no identity: run `holdfast-agent join --token-file FILE --state-dir {0}` first",
                 dir.display()
             )));
         }
         let membership: Membership = serde_json::from_slice(&durable::read(&membership_file, FILE_MAX)?)
-            .map_err(|error| AgentError::Invalid(format!("{}: {error}", membership_file.display())))?;
+            .map_err(|error| fault::invalid(format!("{}: {error}", membership_file.display())))?;
         let known_addresses = KnownAddresses {
             configured: Vec::new(),
             learned: membership.addresses.clone(),
@@ -234,7 +231,7 @@ impl State {
         let root_pem =
             String::from_utf8_lossy(&durable::read(&layout.root_certificate(), FILE_MAX)?).into_owned();
         let root = pem::certificates(&root_pem)?.into_iter().next().ok_or_else(|| {
-            AgentError::Invalid(format!(
+            fault::invalid(format!(
                 "{} contains no certificate",
                 layout.root_certificate().display()
             ))
@@ -245,7 +242,7 @@ impl State {
         let sealing = std::str::from_utf8(&sealing_bytes)
             .ok()
             .and_then(|text| text.trim().parse().ok())
-            .ok_or_else(|| AgentError::Invalid(format!("{} is damaged", layout.sealing_key().display())))?;
+            .ok_or_else(|| fault::invalid(format!("{} is damaged", layout.sealing_key().display())))?;
         let addresses = Addresses::new(&membership.addresses)?;
         // Load the newest cluster generation that this agent has seen.
         addresses.generation().load(dir, membership.cluster);
@@ -430,21 +427,19 @@ pub fn lock(path: &Path) -> Result<OwnedFd> {
         .truncate(false)
         .write(true)
         .open(path)
-        .map_err(AgentError::io("open", path))?;
+        .map_err(fault::io_at("open", path))?;
     let file = OwnedFd::from(file);
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(AgentError::Remote(
-            holdfast_net::Fault::new(
-                holdfast_core::ErrorKind::Conflict,
-                format!(
-                    "another agent is running on {}",
-                    path.parent().unwrap_or(path).display()
-                ),
-            )
-            .with_hint("stop it first, or give this agent its own --state-dir"),
-        )),
-        Err(error) => Err(AgentError::io("lock", path)(error)),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(holdfast_core::Fault::new(
+            holdfast_core::ErrorKind::Conflict,
+            format!(
+                "another agent is running on {}",
+                path.parent().unwrap_or(path).display()
+            ),
+        )
+        .with_hint("stop it first, or give this agent its own --state-dir")),
+        Err(error) => Err(fault::io_at("lock", path)(error)),
     }
 }
 

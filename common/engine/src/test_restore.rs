@@ -5,9 +5,9 @@ pub mod headroom;
 pub mod scratch;
 pub mod verdict;
 
-use crate::error::AgentError;
+use holdfast_core::{Fault, fault};
 
 /// The error of a test or drill that was cancelled.
-pub fn cancelled_error() -> AgentError {
-    AgentError::Interrupted("the job was cancelled".into())
+pub fn cancelled_error() -> Fault {
+    fault::interrupted("the job was cancelled")
 }

@@ -1,9 +1,7 @@
 //! Watches the directories of a source with inotify. It does not follow directories that are created later.
 
-use crate::{
-    error::{AgentError, Result},
-    selection::Selection,
-};
+use crate::selection::Selection;
+use holdfast_core::{Result, fault};
 use holdfast_proto::v1::FilesSpec;
 use holdfast_restore::{ExcludeRules, sqlite};
 use rustix::{
@@ -103,7 +101,7 @@ impl Watcher {
     pub fn start(spec: &FilesSpec, allow: &[PathBuf], state_dir: &Path) -> Result<Self> {
         let selection = Selection::open(spec, allow, &[])?;
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(|errno| {
-            AgentError::Invalid(format!(
+            fault::invalid(format!(
                 "cannot create an inotify instance: {errno}; check the sysctl fs.inotify.max_user_instances"
             ))
         })?;
@@ -117,7 +115,7 @@ impl Watcher {
             let configured_path = Path::new(OsStr::from_bytes(&root.path));
             let resolved_path = configured_path
                 .canonicalize()
-                .map_err(AgentError::io("resolve", configured_path))?;
+                .map_err(fault::io_at("resolve", configured_path))?;
             watcher.add_root(configured_path)?;
             watcher.add_root(&resolved_path)?;
             if root.file.is_none() {
@@ -180,8 +178,8 @@ impl Watcher {
             .map(|pattern| ExcludeRules::line(pattern, paths, root_has_entry));
         let lines: Vec<String> = lines.collect();
         let rules = ExcludeRules::new(lines.iter().map(String::as_str));
-        let rules = Arc::new(rules.map_err(AgentError::Invalid)?);
-        let device = root.metadata().map_err(AgentError::io("inspect", root))?.dev();
+        let rules = Arc::new(rules.map_err(fault::invalid)?);
+        let device = root.metadata().map_err(fault::io_at("inspect", root))?.dev();
         let (mut pending, mut dir_count) = (vec![PathBuf::new()], self.scopes.len());
         while let Some(relative) = pending.pop() {
             let dir = root.join(&relative);
@@ -198,7 +196,7 @@ impl Watcher {
                 }
                 dir_count += 1;
                 if dir_count > DIRECTORIES_MAX {
-                    return Err(AgentError::Invalid(format!(
+                    return Err(fault::invalid(format!(
                         "the source has more than {DIRECTORIES_MAX} directories; exclude some, or use only a schedule"
                     )));
                 }
@@ -216,12 +214,11 @@ impl Watcher {
             // Safe to ignore: the parent's watch reports a removal, and the backup reports an unreadable directory.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => {}
             Err(Errno::NOSPC) => {
-                return Err(AgentError::Invalid(
-                    "the host has no inotify watches left; raise the sysctl fs.inotify.max_user_watches"
-                        .into(),
+                return Err(fault::invalid(
+                    "the host has no inotify watches left; raise the sysctl fs.inotify.max_user_watches",
                 ));
             }
-            Err(errno) => return Err(AgentError::io("watch", dir)(errno)),
+            Err(errno) => return Err(fault::io_at("watch", dir)(errno)),
         }
         Ok(())
     }
@@ -253,7 +250,13 @@ mod tests {
             ..FilesSpec::default()
         };
         let start = |allowed: &str| Watcher::start(&spec, &[path(allowed)], &path("tree/state"));
-        assert!(matches!(start("tree"), Err(AgentError::NotAllowed(_))));
+        assert!(matches!(
+            start("tree"),
+            Err(Fault {
+                kind: ErrorKind::Denied,
+                ..
+            })
+        ));
         let watcher = start("").unwrap();
         for (name, is_reported) in [
             ("tree/sub/a", true),

@@ -11,3 +11,6 @@ pub use below::{open_below, open_dir, open_dir_of_same_mount, open_file};
 pub use durable::{parent_dir, sync_dir};
 pub use resolved_dir::{Named, place_of};
 pub use trust::{is_fixed, is_ours, is_ours_alone};
+
+/// The directory that `mkfs` creates at the top of a file system.
+pub const LOST_AND_FOUND: &[u8] = b"lost+found";

@@ -1,7 +1,7 @@
 //! The settings of a source kind, as documents and forms specify them.
 
 use holdfast_core::SourceRef;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -35,9 +35,6 @@ pub type Sources = BTreeMap<SourceRef, Value>;
 /// is a message and a hint.
 pub type CheckReferences = fn(&Sources, &Sources) -> Result<(), (String, &'static str)>;
 
-/// Validates one `[KIND.NAME]` section of `agent.toml`, usually with [`section`].
-pub type CheckSection = fn(&Value) -> Result<(), String>;
-
 /// Describes the settings of a source kind.
 #[derive(Serialize)]
 pub struct Document {
@@ -52,10 +49,6 @@ pub struct Document {
     /// Set if the settings can refer to other sources of the kind.
     #[serde(skip)]
     pub check_references: Option<CheckReferences>,
-    /// Set if `agent.toml` and its drop-in files accept `[KIND.NAME]` sections for which the agent's configuration has
-    /// no typed field. The driver reads them with `Config::section`.
-    #[serde(skip)]
-    pub check_section: Option<CheckSection>,
 }
 
 impl Document {
@@ -66,7 +59,6 @@ impl Document {
         settings: &[],
         note: "",
         check_references: None,
-        check_section: None,
     };
 }
 
@@ -184,20 +176,6 @@ impl Setting {
             ..self
         }
     }
-}
-
-/// Parses a `[KIND.NAME]` section of `agent.toml`.
-///
-/// # Errors
-/// The problem, without the text of a value of the wrong type, which may be a secret.
-pub fn section<T: DeserializeOwned>(section: &Value) -> Result<T, String> {
-    T::deserialize(section).map_err(|error| {
-        let message = error.to_string();
-        match (message.split_once("string \""), message.rsplit_once('"')) {
-            (Some((before, _)), Some((_, after))) => format!("{before}string{after}"),
-            _ => message,
-        }
-    })
 }
 
 /// Validates the setting `on_change`.

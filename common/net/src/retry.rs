@@ -1,7 +1,11 @@
 //! The retry policy for calls and background tasks: how long to wait between attempts, and when to give up.
 
-use crate::status::Fault;
-use holdfast_core::limits::{RECONNECT_PAUSE, REFUSAL_MAX};
+use crate::status::from_status;
+use holdfast_core::{
+    Fault,
+    fault::Origin,
+    limits::{RECONNECT_PAUSE, REFUSAL_MAX},
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,7 +30,7 @@ where
     loop {
         let fault = match call().await {
             Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) => Fault::from(status),
+            Err(status) => from_status(&status),
         };
         let backoff = backoff.get_or_insert_with(|| Backoff::within(time));
         if !backoff.retry_after(&fault).await {
@@ -85,7 +89,9 @@ impl Backoff {
     /// Sleeps before retrying a call that failed with `fault`. Returns false if a retry would not help or no time is
     /// left.
     pub async fn retry_after(&mut self, fault: &Fault) -> bool {
-        fault.kind.is_transient() && self.may_retry(fault.is_answer, Instant::now()) && self.pause().await
+        fault.kind.is_transient()
+            && self.may_retry(fault.origin == Origin::Controller, Instant::now())
+            && self.pause().await
     }
 
     /// Limits retries to `REFUSAL_MAX` while the controllers answer with errors. This limit does not apply while they

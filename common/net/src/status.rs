@@ -1,7 +1,7 @@
 //! Converts between Holdfast errors and gRPC statuses, in both directions.
 
-use holdfast_core::{ErrorKind, HasKind};
-use std::{error::Error, fmt};
+use holdfast_core::{ErrorKind, Fault, fault::Origin};
+use std::{borrow::Borrow, error::Error};
 use tonic::{Code, Status, metadata::MetadataValue};
 
 const KIND_KEY: &str = "holdfast-kind";
@@ -10,82 +10,27 @@ const HINT_KEY: &str = "holdfast-hint-bin";
 /// Maximum length of a message or hint. Statuses are sent in headers, whose size is limited.
 const TEXT_MAX: usize = 2 * 1024;
 
-/// An error that was received or will be sent over gRPC: its kind, its message and an optional hint.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
-    /// The error's category.
-    pub kind: ErrorKind,
-    /// What failed and why.
-    pub message: String,
-    /// The next thing to try.
-    pub hint: Option<String>,
-    /// True if a controller sent this error, false if it arose locally, such as from a failed connection.
-    pub is_answer: bool,
+/// The error of a call, before or after its conversion.
+pub trait CallError {
+    fn into_fault(self) -> Fault;
 }
 
-impl Fault {
-    /// A fault without a hint.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-            hint: None,
-            is_answer: false,
-        }
+impl CallError for Status {
+    fn into_fault(self) -> Fault {
+        from_status(self)
     }
+}
 
-    /// Adds a hint on what to do next.
-    #[must_use]
-    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = Some(hint.into());
+impl CallError for Fault {
+    fn into_fault(self) -> Fault {
         self
     }
 }
 
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl Error for Fault {}
-
-impl HasKind for Fault {
-    fn kind(&self) -> ErrorKind {
-        self.kind
-    }
-
-    fn hint(&self) -> Option<String> {
-        self.hint.clone()
-    }
-}
-
-impl From<Status> for Fault {
-    fn from(status: Status) -> Self {
-        from_status(&status)
-    }
-}
-
-impl From<Fault> for Status {
-    fn from(fault: Fault) -> Self {
-        to_status_with(fault.kind, &fault.message, fault.hint.as_deref())
-    }
-}
-
-impl From<crate::NetError> for Fault {
-    fn from(error: crate::NetError) -> Self {
-        Self {
-            kind: error.kind(),
-            message: error.to_string(),
-            hint: error.hint(),
-            is_answer: false,
-        }
-    }
-}
-
 /// Converts an error to a gRPC status.
-pub fn to_status<E: HasKind>(error: &E) -> Status {
-    to_status_with(error.kind(), &error.to_string(), error.hint().as_deref())
+pub fn to_status(error: impl Into<Fault>) -> Status {
+    let fault = error.into();
+    to_status_with(fault.kind, &fault.message, fault.hint.as_deref())
 }
 
 /// Builds a gRPC status from a kind, a message and an optional hint.
@@ -104,7 +49,8 @@ pub fn to_status_with(kind: ErrorKind, message: &str, hint: Option<&str>) -> Sta
 }
 
 /// Converts any status to a fault, whether it came from a controller or from the transport.
-pub fn from_status(status: &Status) -> Fault {
+pub fn from_status(status: impl Borrow<Status>) -> Fault {
+    let status = status.borrow();
     let metadata = status.metadata();
     let declared_kind = metadata
         .get(KIND_KEY)
@@ -138,7 +84,12 @@ pub fn from_status(status: &Status) -> Fault {
         kind,
         message,
         hint,
-        is_answer: metadata.contains_key(KIND_KEY),
+        origin: if metadata.contains_key(KIND_KEY) {
+            Origin::Controller
+        } else {
+            Origin::Local
+        },
+        source: None,
     }
 }
 

@@ -11,14 +11,15 @@ pub use kubernetes::{ExistingPolicy, KubernetesArgs};
 use crate::{
     BlobOpener, Snapshot, StreamReader,
     events::Findings,
-    fault::{Result, invalid, io, lift_display, unsupported},
     replay::{Replay, StreamReplay},
     restorer::Restorer,
     undo::driver::Undoer,
 };
 use async_trait::async_trait;
-use holdfast_core::{StreamPosition, UnixMillis};
-use holdfast_net::Fault;
+use holdfast_core::{
+    Fault, Result, StreamPosition, UnixMillis,
+    fault::{invalid, io, unsupported},
+};
 use std::{path::PathBuf, sync::Arc};
 
 /// The restores and searches of a source kind on the operator's machine.
@@ -215,7 +216,7 @@ pub fn cannot_restore(kind: &str) -> Fault {
 
 /// Encodes the options of an agent's job.
 pub fn to_json(options: &impl serde::Serialize) -> Result<String> {
-    serde_json::to_string(options).map_err(lift_display)
+    serde_json::to_string(options).map_err(invalid)
 }
 
 /// Makes the path of an option absolute.

@@ -3,6 +3,5 @@
 mod invocation;
 mod process;
 
-pub use crate::error::command::CommandError;
 pub use invocation::{CommandLine, Environment, Invocation, Isolation};
 pub use process::Process;

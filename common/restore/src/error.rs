@@ -1,13 +1,11 @@
 //! The error type of this crate, with the kind and the hint of each error.
 
 pub(crate) mod cause;
-pub mod command;
-pub mod postgres;
 pub(crate) mod stream;
 
-use crate::{error::postgres::PostgresError, path::shown};
-use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};
-use holdfast_net::{Fault, NetError};
+use crate::path::shown;
+use holdfast_core::{ChunkId, ErrorKind, Fault, HasKind, PackId, SnapshotId};
+use holdfast_net::NetError;
 use holdfast_repo::RepoError;
 use holdfast_store::{ObjectName, StoreError};
 use std::{
@@ -25,9 +23,9 @@ pub enum RestoreError {
     /// A controller refused the request, or no controller responded.
     #[error("{0}")]
     Fetch(Fault),
-    /// A mount or an instant restore cannot proceed.
-    #[error("{0}")]
-    Mount(Fault),
+    /// An error of a source kind, a mount or a command.
+    #[error(transparent)]
+    Fault(#[from] Fault),
     /// A store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -112,35 +110,12 @@ pub enum RestoreError {
         /// The target path, with all symlinks resolved.
         place: String,
     },
-    /// A command that receives the data was refused or failed.
-    #[error(transparent)]
-    Command(#[from] crate::error::command::CommandError),
-    /// A PostgreSQL backup cannot be restored.
-    #[error(transparent)]
-    Postgres(#[from] PostgresError),
-    /// A restore into a running PostgreSQL server failed.
-    #[error(transparent)]
-    Dump(#[from] holdfast_dump::DumpError),
-    /// A restore into a Kubernetes cluster failed.
-    #[error(transparent)]
-    Kubernetes(#[from] holdfast_kubernetes::KubeError),
     /// A restore into a bucket failed.
     #[error(transparent)]
     Bucket(#[from] holdfast_store::objects::ObjectError),
-    /// A Redis snapshot cannot be restored.
-    #[error(transparent)]
-    Redis(#[from] holdfast_redis::RedisError),
     /// Part of a journal's stream cannot be read.
     #[error(transparent)]
     Stream(#[from] crate::StreamError),
-    /// A Git snapshot cannot be restored, or the `git` program failed.
-    #[error("{message}")]
-    Git {
-        /// The kind of failure.
-        kind: ErrorKind,
-        /// What failed, and why.
-        message: String,
-    },
     /// The request is invalid, for example because options conflict.
     #[error("{0}")]
     Invalid(&'static str),
@@ -208,6 +183,14 @@ impl RestoreError {
         }
     }
 
+    /// Returns the error of a source kind, if this is one of type `T`.
+    pub fn downcast<T: std::error::Error + 'static>(&self) -> Option<&T> {
+        match self.cause() {
+            Self::Fault(fault) => fault.downcast(),
+            _ => None,
+        }
+    }
+
     /// Whether the error affects only one path, so that the restore can continue with the others.
     pub fn is_local(&self) -> bool {
         use rustix::io::Errno;
@@ -251,19 +234,14 @@ fn format_packs(packs: &[PackId]) -> String {
 impl HasKind for RestoreError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Fetch(fault) | Self::Mount(fault) => fault.kind,
+            Self::Fetch(fault) | Self::Fault(fault) => fault.kind,
             Self::Store(error) => error.kind(),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => {
                 ErrorKind::Corrupt
             }
             Self::Unreadable { .. } => ErrorKind::Unavailable,
-            Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
             Self::Bucket(error) => error.kind(),
-            Self::Dump(error) => error.kind(),
-            Self::Kubernetes(error) => error.kind(),
-            Self::Postgres(error) => error.kind(),
-            Self::Redis(error) => error.kind(),
             Self::Stream(error) => error.kind(),
             Self::At { source, .. } => source.kind(),
             Self::NoSuchPath(_) | Self::NoMatch(_) | Self::NoSuchSnapshot(_) => ErrorKind::NotFound,
@@ -272,7 +250,7 @@ impl HasKind for RestoreError {
             Self::NotAllowed { .. } | Self::Exposed(_) => ErrorKind::Denied,
             Self::NoRoom(_) => ErrorKind::NoSpace,
             Self::Io { source, .. } => ErrorKind::of_io(source),
-            Self::Refused { kind, .. } | Self::Git { kind, .. } => *kind,
+            Self::Refused { kind, .. } => *kind,
             Self::Interrupted | Self::Declined => ErrorKind::Interrupted,
             Self::Protocol(_) | Self::Worker => ErrorKind::Internal,
         }
@@ -282,9 +260,8 @@ impl HasKind for RestoreError {
         match self {
             Self::At { source, .. } => source.hint(),
             Self::Stream(error) => error.hint(),
-            Self::Fetch(fault) | Self::Mount(fault) => fault.hint.clone(),
+            Self::Fetch(fault) | Self::Fault(fault) => fault.hint.clone(),
 Self::Store(error) if error.is_denied() => Some(cause::Cause::Unreadable.hint().into()),
-            Self::Postgres(error) => error.hint().map(str::to_owned),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => Some(
                 "run `holdfastctl verify --read-data` to find other damage; the data may be intact in another \
                  snapshot".into(),

@@ -2,8 +2,7 @@
 
 use crate::{RestoreError, Result, Snapshot, error::io_error};
 use fuser::{Filesystem, MountOption, Session, SessionACL};
-use holdfast_core::ErrorKind;
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault};
 use rustix::{
     fs::{self, Mode, OFlags},
     io::Errno,
@@ -195,5 +194,5 @@ pub async fn mark_in_use(snapshot: Snapshot) {
 
 /// An error of a mount or an instant restore, with its hint.
 pub fn refusal(kind: ErrorKind, message: String, hint: impl Into<String>) -> RestoreError {
-    RestoreError::Mount(Fault::new(kind, message).with_hint(hint.into()))
+    RestoreError::Fault(Fault::new(kind, message).with_hint(hint.into()))
 }

@@ -14,7 +14,6 @@ pub mod endpoint;
 pub mod error;
 pub mod events;
 mod excludes;
-pub mod fault;
 pub mod files;
 pub mod fuse;
 pub mod latest;
@@ -48,8 +47,8 @@ pub use files::{
     Layout, OnRemoval, Owners, Renumbered, RestoreOptions, extra_paths, read_back::read_back, restore,
 };
 pub use offline::{
-    Cause, Export, ExportedKeys, Gaps, JournalSelection, ListedFile, OfflineRepository, RecoveredSnapshot,
-    RecoveredVault, Refused, ReplayStart, VerifiedExport,
+    Cause, Export, ExportedKeys, Gaps, OfflineRepository, RecoveredSnapshot, RecoveredVault, Refused,
+    VerifiedExport,
 };
 pub use path::{join_path, names, shown};
 pub use problem::Problem;
@@ -57,7 +56,7 @@ pub use progress::Progress;
 pub use read::{
     chunks::{BlobOpener, ChunkReader},
     find,
-    journal::{GrpcJournalRoots, Journal, JournalFile, JournalRoots, journal_content},
+    journal::{DerivedFiles, GrpcJournalRoots, Journal, JournalFile, JournalRoots, journal_content},
     source::{BlobSource, Fetched, GrpcSource, StoreSource},
     stream::{ExpiredRanges, StreamReader, StreamRecords, StreamTail, TailState, read_tail},
     tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root},

@@ -17,7 +17,7 @@ mod streams;
 mod takeover;
 
 pub use crate::error::cause::Cause;
-pub use export::{Export, ExportedKeys, JournalSelection, ListedFile, ReplayStart, VerifiedExport};
+pub use export::{Export, ExportedKeys, VerifiedExport};
 pub use gaps::Gaps;
 pub use refused::Refused;
 

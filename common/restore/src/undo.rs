@@ -2,7 +2,6 @@
 
 pub mod driver;
 pub mod files;
-pub mod order;
 
 use std::time::Instant;
 

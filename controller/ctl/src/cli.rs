@@ -57,7 +57,6 @@ pub(crate) use undo::UndoArgs;
 
 use crate::{
     cli::{access::RenewArgs, stores::GcArgs},
-    error::Result,
     output::Format,
 };
 use clap::{
@@ -65,7 +64,7 @@ use clap::{
     builder::{OsStringValueParser, TypedValueParser as _},
 };
 use clap_complete::Shell;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Result, SourceRef};
 use holdfast_net::Role;
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 

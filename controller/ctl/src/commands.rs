@@ -29,9 +29,9 @@ pub(crate) mod undo;
 use crate::{
     cluster::Cluster,
     context::{self, Context},
-    error::Result,
 };
 use holdfast_client::data;
+use holdfast_core::Result;
 use std::path::PathBuf;
 
 pub(crate) async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {

@@ -11,9 +11,8 @@ mod view;
 use crate::{
     cli::{ConsoleArgs, SharedArgs},
     cluster::Cluster,
-    error::{Result, io, lift},
 };
-use holdfast_core::message;
+use holdfast_core::{Result, fault::io, message};
 use http::{
     page::{Console, Mode},
     server::{self, Listener},
@@ -26,7 +25,7 @@ use tokio::net::TcpListener;
 
 /// Serves the console until the process receives SIGINT or SIGTERM.
 pub(crate) async fn run(cluster: Cluster, args: ConsoleArgs) -> Result<()> {
-    let stop = holdfast_net::shutdown::on_signals().map_err(lift)?;
+    let stop = holdfast_net::shutdown::on_signals()?;
     let (listener, console) = if args.shared {
         start_shared(cluster, args.service).await?
     } else {

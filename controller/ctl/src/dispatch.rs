@@ -20,10 +20,12 @@ use crate::{
         undo,
     },
     context,
-    error::{Result, lift_display},
     selector::Selector,
 };
-use holdfast_core::SourceRef;
+use holdfast_core::{
+    Result, SourceRef,
+    fault::{self, invalid},
+};
 use holdfast_net::trace::in_phase;
 use std::path::PathBuf;
 
@@ -123,7 +125,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             output,
             group: None,
         }) => {
-            let source = source.ok_or_else(|| crate::error::invalid("a source or --group is required"))?;
+            let source = source.ok_or_else(|| fault::invalid("a source or --group is required"))?;
             let request = backup::BackupTarget { source, agent };
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
@@ -183,7 +185,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             output,
             ..
         } => {
-            let source = source.map(|source| source.parse().map_err(lift_display));
+            let source = source.map(|source| source.parse().map_err(invalid));
             let source: Option<SourceRef> = source.transpose()?;
             verify::run(
                 &connect(config_dir).await?,

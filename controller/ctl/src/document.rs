@@ -12,8 +12,7 @@ mod postgres_tests;
 pub(crate) use input::load;
 pub use kinds::{Document, parse};
 
-use crate::error::{Result, invalid, lift_display};
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Result, SourceRef, fault::invalid};
 use holdfast_net::host_limits;
 use holdfast_proto::v1::{self, FilesSpec, PostgresSpec};
 use holdfast_specs::Settings;
@@ -90,7 +89,7 @@ impl SourceDocument {
             }
             settings => SourceSpec::Other(v1::SourceSpec {
                 kind: settings.kind().into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                settings: serde_json::to_string(settings).map_err(invalid)?,
                 members: Vec::new(),
                 journal: settings.inner().journal().into(),
             }),
@@ -135,17 +134,17 @@ impl SourceDocument {
 
     /// Returns the canonical JSON form that the catalog stores.
     pub fn to_json(&self) -> Result<String> {
-        serde_json::to_string(&self.normalized()?).map_err(lift_display)
+        serde_json::to_string(&self.normalized()?).map_err(invalid)
     }
 
     /// Parses the output of [`SourceDocument::to_json`].
     pub fn from_json(text: &str) -> Result<Self> {
-        serde_json::from_str(text).map_err(lift_display)
+        serde_json::from_str(text).map_err(invalid)
     }
 
     /// Returns the canonical form of the document as YAML.
     pub fn to_yaml(&self) -> Result<String> {
-        serde_norway::to_string(&self.normalized()?).map_err(lift_display)
+        serde_norway::to_string(&self.normalized()?).map_err(invalid)
     }
 
     fn check(&self) -> Result<()> {

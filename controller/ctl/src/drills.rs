@@ -1,10 +1,7 @@
 //! Controller calls for recovery drills, shared by the commands and the console.
 
-use crate::{
-    cluster::Cluster,
-    error::{Result, lift_display},
-};
-use holdfast_core::JobId;
+use crate::cluster::Cluster;
+use holdfast_core::{JobId, Result, fault::invalid};
 use holdfast_net::{
     drill_report::{Report, Summary},
     retry::across_failover,
@@ -47,13 +44,13 @@ pub(crate) async fn list(cluster: &Cluster, plan: Option<&str>) -> Result<Vec<Su
         across_failover(|| async { cluster.control().list_drill_reports(request.clone()).await }).await?;
     let summaries = response.summaries.iter();
     summaries
-        .map(|json| serde_json::from_str(json).map_err(lift_display))
+        .map(|json| serde_json::from_str(json).map_err(invalid))
         .collect()
 }
 
 /// Returns the report of a run, or the plan's newest report. Fails with `Conflict` while that drill is running.
 pub(crate) async fn report(cluster: &Cluster, plan: &str, run: Option<&str>) -> Result<Report> {
-    serde_json::from_slice(&export(cluster, plan, run, Format::Json).await?).map_err(lift_display)
+    serde_json::from_slice(&export(cluster, plan, run, Format::Json).await?).map_err(invalid)
 }
 
 /// Like `report`, but returns the signed file.

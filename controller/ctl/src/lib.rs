@@ -22,8 +22,8 @@ mod selector;
 
 pub use holdfast_client::address;
 
-use holdfast_client::{cluster, context, error, keyring};
-use holdfast_core::ErrorKind;
+use holdfast_client::{cluster, context, keyring};
+use holdfast_core::{ErrorKind, fault};
 use holdfast_net::{
     telemetry::{self, TelemetryConfig},
     trace,
@@ -66,7 +66,7 @@ pub fn run(version: &'static str) -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(e) => {
-            report::fault(&error::io("start")(e));
+            report::fault(&fault::io("start")(e));
             return ExitCode::FAILURE;
         }
     };
@@ -77,7 +77,7 @@ pub fn run(version: &'static str) -> ExitCode {
     };
     let is_console = matches!(cli.command, cli::Command::Console(_));
     let outcome = runtime.block_on(async {
-        let guard = telemetry::init_command(&quiet, "holdfastctl").map_err(error::lift)?;
+        let guard = telemetry::init_command(&quiet, "holdfastctl")?;
         let outcome = dispatch_traced(cli).await;
         guard.shutdown().await;
         outcome
@@ -97,7 +97,7 @@ pub fn run(version: &'static str) -> ExitCode {
 }
 
 /// Runs the command in a span, which continues the trace in `TRACEPARENT` if that is set.
-async fn dispatch_traced(cli: cli::Cli) -> error::Result<()> {
+async fn dispatch_traced(cli: cli::Cli) -> holdfast_core::Result<()> {
     let span = tracing::info_span!("command");
     trace::set_parent(&span, &std::env::var("TRACEPARENT").unwrap_or_default());
     trace::set_name(&span, &cli.name);

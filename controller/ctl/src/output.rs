@@ -1,10 +1,12 @@
 //! Formats and prints command output: tables for people, JSON and YAML for scripts.
 
-use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
 pub(crate) use holdfast_client::format::{path_hex, short_time, time};
+use holdfast_core::{
+    Result, escape, escape_lines,
+    fault::{invalid, io},
+};
 pub(crate) use holdfast_core::{count_of, format_size as bytes};
-use holdfast_core::{escape, escape_lines};
 use serde::Serialize;
 use std::{cell::RefCell, io::Write as _};
 
@@ -143,8 +145,8 @@ pub(crate) fn value<T: Serialize>(value: &T, format: Format) -> Result<String> {
     match format {
         Format::Json => serde_json::to_string_pretty(value)
             .map(|text| text + "\n")
-            .map_err(lift_display),
-        _ => serde_norway::to_string(value).map_err(lift_display),
+            .map_err(invalid),
+        _ => serde_norway::to_string(value).map_err(invalid),
     }
 }
 

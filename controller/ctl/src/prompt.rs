@@ -1,7 +1,10 @@
 //! Reads secrets and answers from the terminal or from files. Secrets are never taken from arguments.
 
-use crate::error::{Result, fault, invalid, io};
-use holdfast_core::{ErrorKind, message, text};
+use holdfast_core::{
+    ErrorKind, Fault, Result,
+    fault::{invalid, io},
+    message, text,
+};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use std::{
     fs::File,
@@ -35,7 +38,7 @@ pub(crate) async fn require_consent(yes: bool, question: &str) -> Result<()> {
     if consent().await.map_err(io("read the answer"))? {
         return Ok(());
     }
-    Err(fault(ErrorKind::Interrupted, "nothing was changed"))
+    Err(Fault::new(ErrorKind::Interrupted, "nothing was changed"))
 }
 
 /// Waits for the answer to a question whose default answer is no. Dropping the future abandons the question.

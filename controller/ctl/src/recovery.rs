@@ -2,11 +2,11 @@
 
 use crate::{
     cluster::{Cluster, Control, retry},
-    error::{Result, unsupported},
     output::{self, columns},
 };
 use holdfast_client::row;
-use holdfast_core::{JobId, Name, SnapshotId, SourceRef};
+use holdfast_core::{JobId, Name, Result, SnapshotId, SourceRef, fault::unsupported};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use holdfast_recovery::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
 use serde::Serialize;
@@ -180,7 +180,12 @@ pub(crate) async fn next_revision(cluster: &Cluster, run: &str, known_revision: 
         run: run.into(),
         known_revision,
     };
-    let answer = cluster.control().get_recovery_run(request).await?.into_inner();
+    let answer = cluster
+        .control()
+        .get_recovery_run(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     RunReport::of(&answer.run.unwrap_or_default())
 }
 

@@ -1,8 +1,7 @@
 //! Prints errors and the client library's notices on standard error.
 
 use holdfast_client::Notices;
-use holdfast_core::message;
-use holdfast_net::Fault;
+use holdfast_core::{Fault, message};
 
 /// Prints the error that ends a command, with its hint.
 pub(crate) fn fault(fault: &Fault) {

@@ -3,10 +3,12 @@
 use crate::{
     address::{Address, At, snapshot_id},
     cluster::Cluster,
-    error::{Result, invalid, lift_display, not_found},
     rows::SnapshotRow,
 };
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::{
+    Result, SnapshotId, SourceRef,
+    fault::{invalid, not_found},
+};
 use std::ops::RangeInclusive;
 
 /// Accepted lengths of an ID or its prefix.
@@ -20,7 +22,7 @@ pub(crate) enum Selector {
 }
 
 impl std::str::FromStr for Selector {
-    type Err = holdfast_net::Fault;
+    type Err = holdfast_core::Fault;
     fn from_str(text: &str) -> Result<Self> {
         let (source, id) = text
             .split_once('@')
@@ -31,7 +33,7 @@ impl std::str::FromStr for Selector {
             && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         match text.parse() {
             Err(_) if is_prefix => Ok(Self::Prefix(
-                source.map(str::parse).transpose().map_err(lift_display)?,
+                source.map(str::parse).transpose().map_err(invalid)?,
                 id.to_ascii_uppercase(),
             )),
             address => address.map(Self::Address),

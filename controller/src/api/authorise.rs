@@ -7,8 +7,8 @@ use crate::{
     raft::Catalog,
     scope::actor_of,
 };
-use holdfast_core::{ErrorKind, unix_millis};
-use holdfast_net::{Fault, Identity, Role, pki::verify::Authorizer, server::ServerHandle};
+use holdfast_core::{ErrorKind, Fault, unix_millis};
+use holdfast_net::{Identity, Role, pki::verify::Authorizer, server::ServerHandle};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

@@ -297,7 +297,7 @@ impl Control {
 /// Returns the calling administrator or user. The server has already checked the call against `rules`.
 fn admin<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
-    require(&identity, Right::Operate).map_err(|error| to_status(&error))?;
+    require(&identity, Right::Operate).map_err(|error| to_status(error))?;
     Ok(actor_of(&identity))
 }
 
@@ -345,7 +345,7 @@ macro_rules! control_service {
             ) -> Result<Response<v1::$response>, Status> {
                 let actor = admin(&request)?;
                 let answer = Self::$method(self, actor, request.into_inner()).await;
-                answer.map(Response::new).map_err(|error| to_status(&error))
+                answer.map(Response::new).map_err(|error| to_status(error))
             })*
 
             async fn finish_renewal(
@@ -355,7 +355,7 @@ macro_rules! control_service {
                 admin(&request)?;
                 let caller = PeerIdentity::of(&request)?;
                 let answer = self.renew_admin(&caller, request.into_inner()).await;
-                answer.map(Response::new).map_err(|error| to_status(&error))
+                answer.map(Response::new).map_err(|error| to_status(error))
             }
 
             async fn take_over(
@@ -364,7 +364,7 @@ macro_rules! control_service {
             ) -> Result<Response<v1::TakeOverResponse>, Status> {
                 let actor = admin(&request)?;
                 let answer = Self::take_over(self, actor, request.into_inner()).await;
-                answer.map(Response::new).map_err(|error| to_status(&error))
+                answer.map(Response::new).map_err(|error| to_status(error))
             }
 
             async fn watch_job(
@@ -372,8 +372,8 @@ macro_rules! control_service {
                 request: Request<v1::WatchJobRequest>,
             ) -> Result<Response<Self::WatchJobStream>, Status> {
                 let actor = admin(&request)?;
-                let stream = self.watch(&actor, &request.into_inner()).await.map_err(|error| to_status(&error))?;
-                Ok(Response::new(stream.map(|item| item.map_err(|error| to_status(&error))).boxed()))
+                let stream = self.watch(&actor, &request.into_inner()).await.map_err(|error| to_status(error))?;
+                Ok(Response::new(stream.map(|item| item.map_err(|error| to_status(error))).boxed()))
             }
 
             async fn verify_stores(
@@ -382,7 +382,7 @@ macro_rules! control_service {
             ) -> Result<Response<Self::VerifyStoresStream>, Status> {
                 admin(&request)?;
                 let stream = self.verify_all_members(request.into_inner().read_data);
-                Ok(Response::new(stream.map(|item| item.map_err(|error| to_status(&error))).boxed()))
+                Ok(Response::new(stream.map(|item| item.map_err(|error| to_status(error))).boxed()))
             }
         }
     };

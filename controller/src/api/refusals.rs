@@ -9,8 +9,8 @@ use crate::{
     replacement::Gate,
     scope::{OUT_OF_SCOPE, actor_of},
 };
-use holdfast_core::{ErrorKind, UnixMillis, unix_millis};
-use holdfast_net::{Fault, Identity, Role, pki::verify::Authorizer};
+use holdfast_core::{ErrorKind, Fault, UnixMillis, unix_millis};
+use holdfast_net::{Identity, Role, pki::verify::Authorizer};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::mpsc;

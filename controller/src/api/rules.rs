@@ -3,8 +3,8 @@
 use crate::catalog::access::{User, UserRole};
 use Callers::{Admins, Agents, Anyone, Auditors, DataReaders, KitAdmins, Nobody, Operators, Viewers};
 use VaultAccess::{AllVaults, OwnVaults};
-use holdfast_core::ErrorKind;
-use holdfast_net::{Fault, Identity, Role};
+use holdfast_core::{ErrorKind, Fault};
+use holdfast_net::{Identity, Role};
 
 /// Who may make a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

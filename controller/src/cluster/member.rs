@@ -39,9 +39,8 @@ use crate::{
     storage::ingest::reserve_of,
     stream_tail::TailSummary,
 };
-use holdfast_core::{Clock as _, Name, SourceRef, SystemClock, UnixMillis, unix_millis};
+use holdfast_core::{Clock as _, Generation, Name, SourceRef, SystemClock, UnixMillis, unix_millis};
 use holdfast_net::pki::{HostNames, ends_at};
-use holdfast_postgres::Generation;
 use holdfast_store::Store;
 use parking_lot::Mutex;
 use std::{

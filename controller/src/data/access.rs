@@ -41,7 +41,7 @@ pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
             "{} is not an agent; only agents can write",
             identity.actor()
         ));
-        return Err(to_status(&error));
+        return Err(to_status(error));
     }
     Ok(Agent {
         name: identity.name.clone(),
@@ -56,7 +56,7 @@ pub(super) fn reader<T>(request: &tonic::Request<T>) -> Result<Reader, Status> {
         Role::User => Ok(Reader::User(actor_of(&identity))),
         Role::Admin => Ok(Reader::Admin),
         Role::Agent => agent(request).map(Reader::Agent),
-        Role::Controller => Err(to_status(&Error::denied(
+        Role::Controller => Err(to_status(Error::denied(
             "controllers must read directly from stores",
         ))),
     }

@@ -105,7 +105,7 @@ impl Data {
                 };
                 if let Err(error) = outcome.await {
                     // If the client has disconnected, the error can be dropped.
-                    let _ = sender.send(Err(to_status(&error))).await;
+                    let _ = sender.send(Err(to_status(error))).await;
                 }
             }
             .in_current_span(),

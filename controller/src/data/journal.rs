@@ -20,9 +20,8 @@ use crate::{
     wire::{convert, wire_expired, wire_postgres},
 };
 use bytes::Bytes;
-use holdfast_core::{SessionId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_core::{Generation, SessionId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_net::{retry::Backoff, trace::current_traceparent};
-use holdfast_postgres::Generation;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::Root;
 use holdfast_store::ObjectName;

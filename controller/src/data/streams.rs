@@ -214,7 +214,7 @@ impl Streams {
                 ErrorKind::Unavailable,
                 "the read of the stream tail was interrupted",
             );
-            (!matches!(is_complete, Ok(true))).then(|| Err(to_status(&error)))
+            (!matches!(is_complete, Ok(true))).then(|| Err(to_status(error)))
         });
         Ok(ReceiverStream::new(receiver).chain(final_error).boxed())
     }
@@ -369,7 +369,7 @@ impl StreamService for Streams {
         let final_error = appending.into_stream().filter_map(move |outcome| async move {
             let error = outcome.unwrap_or_else(|_| Err(inactive_error())).err()?;
             tracing::debug!(%error, "ended a stream");
-            Some(Err(to_status(&error)))
+            Some(Err(to_status(error)))
         });
         Ok(Response::new(
             ReceiverStream::new(receiver).chain(final_error).boxed(),

@@ -15,10 +15,10 @@ use crate::{
     scheduling::{Observed, backup_agent},
     selection::newest_base,
 };
-use holdfast_core::{Name, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, count_of};
+use holdfast_core::{Generation, Name, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, count_of};
 use holdfast_postgres::{
-    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
-    ServerState, StreamedWal, TimelineHistory, TimelineId, recoverable,
+    ArchiveState, ArchivedFile, BaseBackup, Limit, Lsn, Recoverable, Segment, SegmentSize, ServerState,
+    StreamedWal, TimelineHistory, TimelineId, recoverable,
 };
 use holdfast_proto::{node_role, v1};
 use std::collections::HashSet;

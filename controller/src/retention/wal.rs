@@ -17,7 +17,7 @@ use crate::{
     error::Result,
     policies::CompiledPolicy,
 };
-use holdfast_postgres::Generation;
+use holdfast_core::Generation;
 use std::{cmp::Ordering, collections::BTreeMap};
 
 /// WAL received within this time is always retained, because a running backup may need it.

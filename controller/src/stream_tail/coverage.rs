@@ -12,8 +12,8 @@ use crate::{
     },
     error::Result,
 };
-use holdfast_core::{RANGE_ENTRY_PREFIX, StreamId, StreamRange, coalesce_ranges, limits};
-use holdfast_postgres::{Generation, Lsn, Segment, SegmentSize, TimelineId};
+use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, StreamId, StreamRange, coalesce_ranges, limits};
+use holdfast_postgres::{Lsn, Segment, SegmentSize, TimelineId};
 use holdfast_repo::tail::TailId;
 
 /// Number of journal files read at a time.

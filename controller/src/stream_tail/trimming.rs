@@ -14,8 +14,7 @@ use crate::{
     },
     error::Result,
 };
-use holdfast_core::UnixMillis;
-use holdfast_postgres::Generation;
+use holdfast_core::{Generation, UnixMillis};
 use holdfast_repo::tail::TailId;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};

@@ -3,7 +3,7 @@
 #![no_main]
 
 use holdfast_redis::flushes::FlushScan;
-use holdfast_restore::events::EventId;
+use holdfast_job::event::EventId;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

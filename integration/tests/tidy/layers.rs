@@ -17,34 +17,35 @@ fs:
 repo: core
 notify: core
 policy: core
-postgres: core
+job: core
+postgres: core job
 process: core
 store: core repo
-net: core fs proto
+net: core fs job proto
 recovery: core policy
 kind: core policy
 SPEC: core kind policy
 specs: kind SPEC
 logs: SPEC
 kubernetes: core SPEC
-dump: core net postgres process SPEC
-LIBRARY: core net process SPEC
-restore: core fs kind net policy process proto repo store specs LIBRARY
-engine: core fs kind net policy process proto repo store specs SPEC LIBRARY restore
-DRIVER: core fs kind net policy process proto repo store SPEC LIBRARY restore engine DRIVER
+dump: core job net postgres process SPEC restore
+LIBRARY: core net process SPEC restore
+restore: core fs job net policy process proto repo store
+engine: core fs job kind net policy process proto repo store specs restore
+DRIVER: core fs job kind net policy process proto repo store SPEC LIBRARY restore engine DRIVER
 drivers: restore engine DRIVER
-agent: core fs kind net policy process proto repo version specs LIBRARY restore engine drivers DRIVER
-client: core kind net proto repo specs restore drivers DRIVER
-holdfastctl: core fs kind net policy proto recovery repo store version specs SPEC LIBRARY restore drivers DRIVER client
-controller-catalog: core fs kind net policy recovery repo store specs
-controller: core kind net notify policy postgres proto recovery repo store version specs controller-catalog
+agent: core fs job kind net policy process proto repo version specs LIBRARY restore engine drivers DRIVER
+client: core job kind net proto repo specs postgres restore drivers DRIVER
+holdfastctl: core fs job kind net policy proto recovery repo store version specs SPEC LIBRARY restore drivers DRIVER client
+controller-catalog: core fs job kind net policy recovery repo store specs
+controller: core job kind net notify policy postgres proto recovery repo store version specs controller-catalog
 integration: core net proto repo store restore";
 
 /// External crates, each with the crates and roles that must not depend on it. This keeps the pure crates free of I/O
 /// and the lowest layer free of transports.
 const FORBIDDEN: &str = "\
-tokio: core repo policy postgres recovery logs kind SPEC specs
-tonic prost: core repo policy postgres recovery logs kind SPEC specs store notify controller-catalog
+tokio: core job repo policy postgres recovery logs kind SPEC specs
+tonic prost: core job repo policy postgres recovery logs kind SPEC specs store notify controller-catalog
 rustls: core repo policy postgres kind SPEC specs
 rustix: policy postgres logs kind SPEC specs
 tracing: repo policy postgres kind SPEC specs
@@ -151,6 +152,8 @@ fn planted_dependencies_are_found() {
         ("redis-spec", "holdfast-redis"),
         ("redis-spec", "tokio"),
         ("redis", "holdfast-engine"),
+        ("engine", "holdfast-redis"),
+        ("restore", "holdfast-postgres"),
         ("engine", "holdfast-driver-redis"),
         ("driver-redis", "holdfast-drivers"),
         ("driver-redis", "sled"),

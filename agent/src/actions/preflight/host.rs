@@ -5,10 +5,8 @@ use crate::restore::{
     consent::{Consent, not_allowed},
     host::{data::Preparation, files::Selection, is_to_original_paths},
 };
-use holdfast_engine::{
-    error::{AgentError, Result},
-    restore_job::RECOVERED_DIRS,
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::restore_job::RECOVERED_DIRS;
 use holdfast_proto::v1::{StepRequirement, step_requirement::Work};
 use holdfast_repo::EntryKind;
 use std::path::Path;
@@ -62,7 +60,7 @@ impl Preflight<'_> {
         self.obstacles
             .drain(..)
             .next()
-            .map_or(Ok(()), |text| Err(AgentError::conflict(text)))
+            .map_or(Ok(()), |text| Err(fault::conflict(text)))
     }
 
     /// Whether the recovery of a host stops a PostgreSQL server, which probably holds the address that is needed.

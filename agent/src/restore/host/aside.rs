@@ -2,11 +2,8 @@
 
 use super::layout::Layout;
 use crate::restore::consent::Consent;
-use holdfast_core::format_size;
-use holdfast_engine::{
-    config::drop_in,
-    error::{AgentError, Result},
-};
+use holdfast_core::{Result, fault, format_size};
+use holdfast_engine::config::drop_in;
 use holdfast_fs::{parent_dir, sync_dir};
 use holdfast_net::durable;
 use std::{
@@ -41,7 +38,7 @@ fn content(path: &Path) -> io::Result<Vec<PathBuf>> {
 pub(super) fn check(consent: &Consent, layout: &Layout, paths: &[PathBuf]) -> Result<u64> {
     let (mut total, mut copied) = (0, 0);
     for path in paths {
-        let (mut size, mut pending) = (0_u64, content(path).map_err(AgentError::io("list", path))?);
+        let (mut size, mut pending) = (0_u64, content(path).map_err(fault::io_at("list", path))?);
         while let Some(entry) = pending.pop().filter(|_| size <= COPIED_MAX) {
             // A service of the new installation may still be running, and remove its files.
             let Ok(metadata) = entry.symlink_metadata() else {
@@ -71,7 +68,7 @@ pub(super) fn check(consent: &Consent, layout: &Layout, paths: &[PathBuf]) -> Re
         } else {
             continue;
         };
-        return Err(AgentError::conflict(format!(
+        return Err(fault::conflict(format!(
             "{} {reason}; empty it yourself or, if its data has survived, leave the source out with --omit",
             path.display()
         )));
@@ -84,7 +81,7 @@ pub(super) fn clear(consent: &mut Consent, layout: &Layout, mut paths: Vec<PathB
     paths.retain(|path| !consent.progress.cleared.contains(path));
     check(consent, layout, &paths)?;
     for path in &paths {
-        for entry in content(path).map_err(AgentError::io("list", path))? {
+        for entry in content(path).map_err(fault::io_at("list", path))? {
             move_away(consent, &entry)?;
         }
     }
@@ -94,7 +91,7 @@ pub(super) fn clear(consent: &mut Consent, layout: &Layout, mut paths: Vec<PathB
 
 /// Copies a file that is about to be rewritten.
 pub(super) fn keep_copy(consent: &Consent, path: &Path) -> Result<()> {
-    copy(path, &destination(consent, path)?).map_err(AgentError::io("save a copy of", path))
+    copy(path, &destination(consent, path)?).map_err(fault::io_at("save a copy of", path))
 }
 
 #[expect(clippy::disallowed_methods, reason = "both directories are synced")]
@@ -112,7 +109,7 @@ fn move_away(consent: &Consent, path: &Path) -> Result<()> {
     };
     moved
         .and_then(|()| sync_dir(parent_dir(path)))
-        .map_err(AgentError::io("move aside", path))
+        .map_err(fault::io_at("move aside", path))
 }
 
 /// Returns an unused path whose parent exists.
@@ -137,9 +134,7 @@ fn destination(consent: &Consent, path: &Path) -> Result<PathBuf> {
         .into_iter()
         .chain(numbered)
         .find(|to| to.symlink_metadata().is_err());
-    free.ok_or_else(|| {
-        AgentError::conflict(format!("{} has too many versions; remove some", plain.display()))
-    })
+    free.ok_or_else(|| fault::conflict(format!("{} has too many versions; remove some", plain.display())))
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {

@@ -2,11 +2,11 @@
 
 use super::{aside, describe_moved, layout::Layout, services};
 use crate::restore::consent::{Consent, not_allowed};
+use holdfast_core::{Result, fault};
 use holdfast_driver_postgres::restore::{Backup, tablespace_targets};
 use holdfast_engine::{
     blocking::blocking,
     config::drop_in,
-    error::{AgentError, Result, error_with_hint},
     setup::server::{ServerSetup, Settings, SettingsFile},
 };
 use holdfast_net::durable;
@@ -30,8 +30,8 @@ impl Preparation {
     pub async fn of(snapshot: &Snapshot, consent: &Consent, dir: &Path) -> Result<Self> {
         let mut cleared = vec![dir.to_owned()];
         let mut kind = snapshot.root().sealed.source_kind().map(ToString::to_string);
-        if let Some(backup) = Backup::find(snapshot).await.map_err(error_with_hint)? {
-            let tablespaces = tablespace_targets(&backup, &[]).map_err(error_with_hint)?;
+        if let Some(backup) = Backup::find(snapshot).await? {
+            let tablespaces = tablespace_targets(&backup, &[])?;
             cleared.extend(tablespaces.into_iter().map(|tablespace| tablespace.dir));
             kind = Some(holdfast_driver_postgres::KIND.into());
         }
@@ -42,7 +42,7 @@ impl Preparation {
             let reading = snapshot
                 .reader()
                 .blocking(move |opener| Ok(server.settings(&owned, opener, &is_restored)));
-            settings = reading.await.map_err(error_with_hint)??;
+            settings = reading.await??;
         }
         if let Some(other) = cleared.iter().find(|dir| !consent.scope.data.contains(dir)) {
             return Err(not_allowed(&format!("the recovery of {}", other.display())));
@@ -106,7 +106,7 @@ fn install(
         drop_in::create_dir(dir, 0o755)?;
         // The server's account edits its configuration.
         std::os::unix::fs::lchown(dir, Some(*uid), Some(*gid))
-            .map_err(AgentError::io("set the owner of", dir))?;
+            .map_err(fault::io_at("set the owner of", dir))?;
     }
     durable::write(path, content, durable::PRIVATE_FILE)?;
     super::set_owner(path, Some(*uid), Some(*gid), *mode)

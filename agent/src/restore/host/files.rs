@@ -6,14 +6,9 @@ use super::{
     services,
 };
 use crate::restore::{consent::Consent, history};
-use holdfast_core::Accounts;
+use holdfast_core::{Accounts, Fault, Result, fault};
 use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result, error_with_hint},
-    job_context::JobContext,
-    restore::describe_problems,
-    restore_job,
-    sources::finding,
+    blocking::blocking, job_context::JobContext, restore::describe_problems, restore_job, sources::finding,
 };
 use holdfast_proto::v1::{JobResult, RestoreSpec};
 use holdfast_repo::{Entry, EntryKind};
@@ -46,7 +41,7 @@ impl Selection {
             if layout.treatment(root) != Treatment::Keep {
                 consent.check(root)?;
             } else if !root.starts_with("/etc") {
-                return Err(AgentError::Invalid(format!(
+                return Err(fault::invalid(format!(
                     "{} belongs to the new host or to another source; leave this source out with --omit",
                     root.display()
                 )));
@@ -70,7 +65,7 @@ impl Selection {
                 _ if is_dir_here.is_some() && entry.left_out().is_some() => false,
                 _ if is_mount && !has_files => false,
                 Treatment::Merge if is_dir && is_dir_here != Some(false) => {
-                    let entries = snapshot.list(&bytes).await.map_err(error_with_hint)?;
+                    let entries = snapshot.list(&bytes).await?;
                     if !entries.is_empty() || is_dir_here.is_some() {
                         pending.extend(entries.into_iter().map(|found| (found.path, found.entry)));
                         this.merged
@@ -121,7 +116,7 @@ impl Selection {
             ("user", Accounts::USERS, &sealed.users, uids),
             ("group", Accounts::GROUPS, &sealed.groups, gids),
         ] {
-            let accounts = Accounts::read(file).map_err(AgentError::io("read", Path::new(file)))?;
+            let accounts = Accounts::read(file).map_err(fault::io_at("read", Path::new(file)))?;
             for (id, name) in names.iter().filter(|(_, name)| accounts.number(name).is_none()) {
                 missing.push(format!("{kind} {}", String::from_utf8_lossy(name)));
                 is_required |= required.contains(id);
@@ -132,7 +127,7 @@ impl Selection {
             list_first(&missing, LISTED_MAX)
         );
         if is_required {
-            return Err(AgentError::Invalid(text));
+            return Err(fault::invalid(text));
         }
         Ok((!missing.is_empty()).then_some(text))
     }
@@ -151,7 +146,7 @@ impl Selection {
             .restore(context, snapshot, &consent.state_dir.join(ABSENT_DIR), true)
             .await?;
         if report.problems.count > 0 {
-            return Err(AgentError::conflict(describe_problems(&report)));
+            return Err(fault::conflict(describe_problems(&report)));
         }
         Ok([accounts, describe_moved(consent, size), self.describe_kept()]
             .into_iter()
@@ -161,7 +156,7 @@ impl Selection {
 
     /// Restores the owners and modes of the merged directories, which a restore of selected paths leaves unchanged.
     fn finish_merged(&self, snapshot: &Snapshot) -> Result<()> {
-        let read = |file| Accounts::read(file).map_err(AgentError::io("read", Path::new(file)));
+        let read = |file| Accounts::read(file).map_err(fault::io_at("read", Path::new(file)));
         let (sealed, users, groups) = (
             &snapshot.root().sealed,
             read(Accounts::USERS)?,
@@ -205,7 +200,7 @@ impl Selection {
             ..restore_job::options(context, &progress, dry_run)
         };
         tokio::select! {
-            report = restore(snapshot, target, options) => report.map_err(error_with_hint),
+            report = restore(snapshot, target, options) => report.map_err(Fault::from),
             never = restore_job::track_progress(context, &progress) => match never {},
         }
     }

@@ -1,11 +1,8 @@
 //! Decides which paths of a lost host replace those of the new one.
 
 use crate::restore::consent::Consent;
-use holdfast_engine::{
-    config::drop_in,
-    error::{AgentError, Result},
-    running::RunningAgent,
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::{config::drop_in, running::RunningAgent};
 use std::path::{Path, PathBuf};
 
 /// The paths that belong to the new host: its accounts and logins, identity, network, storage, operating system and
@@ -58,7 +55,7 @@ pub(crate) struct Layout {
 impl Layout {
     pub fn read(consent: &Consent) -> Result<Self> {
         let table = Path::new("/proc/self/mounts");
-        let mounts = std::fs::read(table).map_err(AgentError::io("read", table))?;
+        let mounts = std::fs::read(table).map_err(fault::io_at("read", table))?;
         let mut layout = Self::new(consent, &String::from_utf8_lossy(&mounts));
         layout.kept.extend(std::env::current_exe());
         if let Some(agent) = RunningAgent::find(&consent.state_dir) {

@@ -2,10 +2,8 @@
 
 use super::layout::{Layout, Treatment, is_kept_unit};
 use crate::restore::consent::Consent;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::server::ServerSetup,
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::setup::server::ServerSetup;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -67,7 +65,7 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
             || (scope.files.iter().any(|root| path.starts_with(root))
                 && layout.treatment(path) != Treatment::Keep)
     };
-    let entries = fs::read_dir("/proc").map_err(AgentError::io("list", Path::new("/proc")))?;
+    let entries = fs::read_dir("/proc").map_err(fault::io_at("list", Path::new("/proc")))?;
     let pids = entries
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -95,7 +93,7 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
             .open_file
             .or(scope.data.contains(&user.working_dir).then_some(user.working_dir));
         if let Some(path) = used.filter(|_| !is_handled) {
-            return Err(AgentError::conflict(format!(
+            return Err(fault::conflict(format!(
                 "process {} uses {}; stop it",
                 user.pid,
                 path.display()
@@ -211,12 +209,12 @@ pub(crate) fn exists(unit: &str) -> bool {
 /// Runs `systemctl`, and returns its output.
 pub(crate) fn systemctl(arguments: &[&str]) -> Result<String> {
     let output = Command::new("systemctl").args(arguments).output();
-    let output = output.map_err(AgentError::io("run", Path::new("systemctl")))?;
+    let output = output.map_err(fault::io_at("run", Path::new("systemctl")))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().replace('\n', " ");
     if output.status.success() {
         return Ok(text(&output.stdout));
     }
-    Err(AgentError::conflict(format!(
+    Err(fault::conflict(format!(
         "`systemctl {}` failed: {}",
         arguments.join(" "),
         text(&output.stderr)

@@ -1,7 +1,6 @@
 //! The protocol between the agent and a restore process: length-prefixed Protocol Buffers messages.
 
-use holdfast_core::{ErrorKind, limits::MESSAGE_MAX};
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, Fault, Result, fault, limits::MESSAGE_MAX};
 use holdfast_proto::v1::{JobOffer, SetLimits};
 use prost::Message;
 use std::io;
@@ -69,12 +68,12 @@ fn is_closed(error: &io::Error) -> bool {
     )
 }
 
-fn protocol_error(reason: impl std::fmt::Display) -> AgentError {
-    AgentError::Server {
-        action: "communicate between the agent and its restore service",
-        message: reason.to_string(),
-        kind: ErrorKind::Unavailable,
-    }
+fn protocol_error(reason: impl std::fmt::Display) -> Fault {
+    fault::server(
+        ErrorKind::Unavailable,
+        "communicate between the agent and its restore service",
+        reason,
+    )
 }
 
 #[cfg(test)]

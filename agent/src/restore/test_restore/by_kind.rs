@@ -1,10 +1,9 @@
 //! Runs the test restore of a snapshot whose source kind has its own restorer, such as Redis or Git.
 
 use super::files::{check_space, check_trees};
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result};
 use holdfast_engine::{
     driver::STREAM_NOT_TESTED,
-    error::{self, Result},
     job_context::JobContext,
     restore_job,
     test_restore::{findings::Findings, scratch::Scratch, verdict},
@@ -53,6 +52,6 @@ pub(super) async fn run(
             Ok(verdict::completed(TestReport { notes, ..report }, findings))
         }
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(verdict::failed(report, findings, &error)),
-        Err(error) => Err(error::error_with_hint(error)),
+        Err(error) => Err(Fault::from(error)),
     }
 }

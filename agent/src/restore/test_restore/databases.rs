@@ -1,9 +1,8 @@
 //! Finds the SQLite databases among the files of a test restore or a drill, and checks their integrity.
 
-use holdfast_core::count_of;
+use holdfast_core::{Result, count_of, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     job_context::JobContext,
     selection::has_lost_header,
     sqlite::{self, Failure},
@@ -89,8 +88,8 @@ impl Checked {
 pub(super) async fn check(context: &JobContext, target: &Path) -> Result<Checked> {
     let (target, cancel) = (target.to_owned(), Arc::clone(&context.cancel));
     blocking(move || {
-        let top = File::open(&target).map_err(AgentError::io("open", &target))?;
-        let resolved = place_of(&top).map_err(AgentError::io("resolve", &target))?;
+        let top = File::open(&target).map_err(fault::io_at("open", &target))?;
+        let resolved = place_of(&top).map_err(fault::io_at("resolve", &target))?;
         check_below(&top, &resolved.with_file_name(WORK_DIR), &cancel)
     })
     .await

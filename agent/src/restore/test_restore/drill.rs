@@ -8,14 +8,13 @@ mod servers;
 
 use super::files::{check_space, make_target};
 use crate::{kinds, restore::replay};
-use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, Result, SourceRef, count_of, fault};
 use holdfast_driver_postgres::{jobs::drill as postgres_drill, restore::Backup};
 use holdfast_engine::{
     blocking::blocking,
     driver::DrillTarget,
-    error::{self, AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase, succeeded},
-    restore::{describe_problems, is_own_snapshot},
+    restore::describe_problems,
     restore_job::{self, SecondaryStore, restore_stats},
     sources,
     test_restore::{cancelled_error, headroom, scratch::Scratch},
@@ -38,16 +37,14 @@ pub(crate) async fn run(
         .split('+')
         .any(|part| part.parse::<Name>().is_err())
     {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "{:?} is not a valid directory name for a drill",
             work.directory
         )));
     }
     context.set_phase(Phase::Restore);
     let scratch_root = context.config.scratch.clone().ok_or_else(|| {
-        AgentError::NotAllowed(
-            "a drill needs temporary space; set `scratch` in agent.toml and reload the agent".into(),
-        )
+        fault::denied("a drill needs temporary space; set `scratch` in agent.toml and reload the agent")
     })?;
     let (plan, name, job) = (plan_name(&work.plan)?, work.directory.clone(), context.job);
     let scratch =
@@ -58,7 +55,7 @@ pub(crate) async fn run(
     // as a cancellation.
     let is_out_of_resources = result
         .as_ref()
-        .is_err_and(|error| error.kind() == ErrorKind::NoSpace);
+        .is_err_and(|error| error.kind == ErrorKind::NoSpace);
     let is_cancelled = context.is_cancelled() && !is_out_of_resources;
     if is_cancelled {
         result = Err(cancelled_error());
@@ -104,7 +101,7 @@ pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResu
 }
 
 fn plan_name(text: &str) -> Result<Name> {
-    text.parse::<Name>().map_err(AgentError::invalid)
+    text.parse::<Name>().map_err(fault::invalid)
 }
 
 /// Restores the snapshot into `scratch`. A PostgreSQL cluster is also started and recovered.
@@ -124,7 +121,7 @@ async fn restore_into(
         () = context.cancelled() => return Err(cancelled_error()),
     };
     opened.check_source(source)?;
-    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
+    let backup = Backup::find(&opened.snapshot).await?;
     match backup {
         Some(backup) => postgres_drill::restore(context, source, &opened, &backup, work, scratch).await,
         None => restore_files(context, &opened, work, scratch).await,
@@ -175,12 +172,12 @@ async fn restore_files(
                 bytes: progress.bytes().0,
                 ..RunStats::default()
             };
-            let report = report.map_err(error_with_hint)?;
+            let report = report?;
             recovery_point = replay::recovery_point(&report);
             if is_external {
                 notes.extend(report.notes);
             }
-            return Ok::<_, AgentError>((stats, report.summary));
+            return Ok::<_, Fault>((stats, report.summary));
         }
         restore_plain_files(context, snapshot, work, &target, options).await
     };
@@ -215,21 +212,19 @@ async fn restore_plain_files(
     let options = RestoreOptions {
         paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
         owners: Owners::ByName,
-        unprivileged: !(is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
+        unprivileged: !kinds::restores_privileges(context, snapshot),
         layout: match work.strip_prefix.as_str() {
             "" => Layout::Paths,
             prefix => Layout::Below(prefix.as_bytes().to_vec()),
         },
         ..options
     };
-    let report = restore(snapshot, target, options)
-        .await
-        .map_err(error::to_agent_error)?;
+    let report = restore(snapshot, target, options).await?;
     if report.problems.count > 0 {
-        return Err(AgentError::corrupt(describe_problems(&report)));
+        return Err(fault::corrupt(describe_problems(&report)));
     }
     if let Some(reason) = super::databases::check(context, target).await?.failure() {
-        return Err(AgentError::corrupt(reason));
+        return Err(fault::corrupt(reason));
     }
     Ok((
         restore_stats(&report),

@@ -2,9 +2,8 @@
 
 use super::databases;
 use crate::kinds;
-use holdfast_core::count_of;
+use holdfast_core::{Result, count_of, fault};
 use holdfast_engine::{
-    error::{AgentError, Result, to_agent_error},
     job_context::JobContext,
     restore::describe_problems,
     restore_job::{self, restore_stats},
@@ -54,17 +53,15 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
         Err(error) if verdict::is_snapshot_fault(&error) => {
             return Ok(verdict::failed(report, findings, &error));
         }
-        restored => restored.map_err(to_agent_error)?,
+        restored => restored?,
     };
     (report.bytes, report.restore_ms) = (restored.bytes, restore_ms);
     let result = if restored.problems.count > 0 {
         verdict::incomplete(report, findings, &describe_problems(&restored))
     } else {
         let started = Instant::now();
-        let dir = File::open(&target).map_err(AgentError::io("open a directory in", scratch.path()))?;
-        let differences = read_back(snapshot, dir, Arc::clone(&context.cancel))
-            .await
-            .map_err(to_agent_error)?;
+        let dir = File::open(&target).map_err(fault::io_at("open a directory in", scratch.path()))?;
+        let differences = read_back(snapshot, dir, Arc::clone(&context.cancel)).await?;
         report.check_ms = millis_since(started);
         add_differences(&mut findings, differences);
         findings.checked(
@@ -113,9 +110,7 @@ pub(super) async fn check_trees(
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..restore_job::options(context, &Arc::default(), false)
     };
-    let restored = restore(snapshot, &target, options)
-        .await
-        .map_err(to_agent_error)?;
+    let restored = restore(snapshot, &target, options).await?;
     if restored.problems.count > 0 {
         findings.not_run("sqlite", describe_problems(&restored));
         return Ok(());
@@ -130,7 +125,7 @@ pub(super) fn make_target(scratch: &Scratch) -> Result<PathBuf> {
     DirBuilder::new()
         .mode(0o700)
         .create(&private)
-        .map_err(AgentError::io("create a directory in", scratch.path()))?;
+        .map_err(fault::io_at("create a directory in", scratch.path()))?;
     Ok(private.join(TARGET_DIR))
 }
 

@@ -1,10 +1,10 @@
 //! The restore job that undoes a deletion of files.
 
-use holdfast_core::{SnapshotId, SourceRef, count_of};
+use crate::kinds;
+use holdfast_core::{Result, SnapshotId, SourceRef, count_of, fault};
 use holdfast_engine::{
-    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
-    restore::{describe_problems, is_own_snapshot, privileges_finding},
+    restore::{describe_problems, privileges_finding},
     restore_job,
     sources::findings,
 };
@@ -28,31 +28,27 @@ pub(crate) async fn run(
 ) -> Result<JobResult> {
     let snapshot = open(context, source, restore_job::snapshot_id(&spec.snapshot)?).await?;
     let next = open(context, source, request.undo_until).await?;
-    let mut lost = Lost::between(&snapshot, &next).await.map_err(error_with_hint)?;
+    let mut lost = Lost::between(&snapshot, &next).await?;
     for [before, after] in &request.deleted_again {
         let (before, after) = (
             open(context, source, *before).await?,
             open(context, source, *after).await?,
         );
-        lost.omit_deleted(&before, &after)
-            .await
-            .map_err(error_with_hint)?;
+        lost.omit_deleted(&before, &after).await?;
     }
     // The audit log and an approval name the target.
     let common_dir = lost.common_dir().map(|dir| shown(dir.as_os_str().as_bytes()));
     if common_dir.is_some_and(|dir| !Path::new(&dir).starts_with(&spec.target)) {
-        return Err(AgentError::Invalid(
-            "the deleted files are not below the job's target".into(),
-        ));
+        return Err(fault::invalid("the deleted files are not below the job's target"));
     }
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         allowed: Some(restore_job::allowed_targets(context)),
-        unprivileged: !(is_own_snapshot(context, &snapshot) || context.config.restore_foreign_privileges),
+        unprivileged: !kinds::restores_privileges(context, &snapshot),
         ..restore_job::options(context, &progress, spec.dry_run)
     };
     let mut undone = tokio::select! {
-        undone = lost.restore(&snapshot, options) => undone.map_err(error_with_hint)?,
+        undone = lost.restore(&snapshot, options) => undone?,
         never = restore_job::track_progress(context, &progress) => match never {},
     };
     let (report, orphaned) = (&undone.report, &undone.orphaned);
@@ -90,9 +86,7 @@ async fn open(context: &JobContext, source: &SourceRef, id: SnapshotId) -> Resul
     let opened = restore_job::open(context, id).await?;
     opened.check_source(source)?;
     if opened.snapshot.root().sealed.source_kind().is_some() {
-        return Err(AgentError::Invalid(
-            "only a file source can be undone on an agent".into(),
-        ));
+        return Err(fault::invalid("only a file source can be undone on an agent"));
     }
     Ok(opened.snapshot)
 }

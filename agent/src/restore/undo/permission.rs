@@ -1,10 +1,11 @@
 //! The permission of this host's owner to undo the accidents of a source in its live server, and the login for that.
 
-use holdfast_core::{Name, SourceRef};
+use crate::kinds::load_config;
+use holdfast_core::{Name, Result, SourceRef, fault};
+use holdfast_driver_postgres::config::CLUSTERS;
 use holdfast_engine::{
     config::Config,
     driver::{AgentUndoer, UndoLogin},
-    error::{AgentError, Result},
     setup::protect::{
         host::remove_file,
         record::{AdminLogin, Record},
@@ -49,15 +50,15 @@ pub(crate) struct AllowUndoArgs {
 impl AllowUndoArgs {
     /// Returns the message for the user.
     pub fn run(self) -> Result<String> {
-        let (config, source) = (Config::load(&self.config)?, &self.source);
+        let (config, source) = (load_config(&self.config)?, &self.source);
         if self.revoke {
             read(&config, source)
-                .map_err(|_| AgentError::Invalid(format!("this host does not allow undos in {source}")))?;
+                .map_err(|_| fault::invalid(format!("this host does not allow undos in {source}")))?;
             return revoke(&config, source)
                 .map(|()| format!("this host no longer allows undos in {source}\n"));
         }
-        let bound = config
-            .postgres
+        let bound = CLUSTERS
+            .of(&config)
             .iter()
             .find(|(_, section)| section.source.as_ref() == Some(source));
         let section = self
@@ -69,7 +70,7 @@ impl AllowUndoArgs {
             .into_iter()
             .find(|record| record.name == *section);
         if let Some(own) = record.as_ref().and_then(source_of).filter(|own| own != source) {
-            return Err(AgentError::Invalid(format!("the source of that server is {own}")));
+            return Err(fault::invalid(format!("the source of that server is {own}")));
         }
         let logins = AdminLogin::candidates(
             self.user.as_deref(),
@@ -104,12 +105,12 @@ fn file(config: &Config, source: &SourceRef) -> PathBuf {
 pub(crate) fn read(config: &Config, source: &SourceRef) -> Result<UndoLogin> {
     let path = file(config, source);
     if !path.exists() {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "the host does not allow undos in {source}; use --into, or run there as root: holdfast-agent allow-undo {source}"
         )));
     }
     serde_json::from_slice(&durable::read(&path, FILE_MAX)?)
-        .map_err(|error| AgentError::Invalid(format!("{}: {error}", path.display())))
+        .map_err(|error| fault::invalid(format!("{}: {error}", path.display())))
 }
 
 /// Saves the first of the logins that works, and returns the message for the user.
@@ -132,14 +133,14 @@ pub(crate) fn grant(
                 durable::create_private_dir(&dir(config, source))?;
                 durable::write(
                     &file(config, source),
-                    &serde_json::to_vec(&login).map_err(AgentError::internal)?,
+                    &serde_json::to_vec(&login).map_err(fault::internal)?,
                     durable::PRIVATE_FILE,
                 )?;
                 return Ok(format!("This host allows `holdfastctl undo {source}`.\n"));
             }
         }
     }
-    Err(AgentError::NotAllowed(format!(
+    Err(fault::denied(format!(
         "{problem}; see the options of: holdfast-agent allow-undo --help"
     )))
 }

@@ -1,10 +1,10 @@
 //! Reduces the results of an undo to what the controllers may see and store: the names of objects, and counts.
 
-use holdfast_core::exact_time;
-use holdfast_engine::error::AgentError;
-use holdfast_net::{Fault, durable};
+use holdfast_core::{Fault, exact_time};
+use holdfast_job::undo::Report;
+use holdfast_net::durable;
 use holdfast_proto::undo::REPORT_MAX;
-use holdfast_restore::{events::Findings, undo::order::Report};
+use holdfast_restore::events::Findings;
 use serde_json::json;
 use std::{cmp::Reverse, path::Path};
 
@@ -78,7 +78,7 @@ pub(super) fn of_events(findings: &Findings) -> String {
 }
 
 /// The error of a statement can quote a row, so it is written to `file` instead of being reported.
-pub(super) fn without_values(mut fault: Fault, file: &Path) -> AgentError {
+pub(super) fn without_values(mut fault: Fault, file: &Path) -> Fault {
     if fault.message.contains("ERROR:") {
         fault.message = match durable::write(
             file,
@@ -92,7 +92,7 @@ pub(super) fn without_values(mut fault: Fault, file: &Path) -> AgentError {
             Err(error) => format!("a statement failed, and its error could not be saved: {error}"),
         };
     }
-    AgentError::fault(
+    Fault::new(
         fault.kind,
         Vec::from_iter([fault.message].into_iter().chain(fault.hint)).join("; next: "),
     )
@@ -101,7 +101,7 @@ pub(super) fn without_values(mut fault: Fault, file: &Path) -> AgentError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_dump::undo::Item;
+    use holdfast_job::undo::Item;
 
     #[test]
     fn a_large_report_keeps_its_totals_and_has_no_rows() {

@@ -3,19 +3,21 @@
 //! The job only selects changes in the source's signed backups. Rows and keys stay on this host.
 
 use super::{permission, report};
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StreamPosition, UnixMillis};
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Result, SnapshotId, SourceRef, StreamPosition, UnixMillis,
+    fault::{self, not_found, unsupported},
+};
 use holdfast_driver_postgres::{events::scan_wal, restore::Backup};
 use holdfast_engine::{
     blocking::blocking,
     config::{Config, default_scratch},
     driver::UndoLogin,
-    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore_job,
     setup::protect::host::remove_file,
     test_restore::scratch::Scratch,
 };
-use holdfast_net::Fault;
+use holdfast_job::undo::{Order, Report};
 use holdfast_proto::{
     undo::REPORT_FINDING,
     v1::{CheckFinding, JobResult, SourceRestoreSpec},
@@ -24,11 +26,7 @@ use holdfast_restore::{
     Journal, Snapshot, StreamReader,
     client::Events,
     events::{Filter, Findings, HISTORY_MS, Query, findings::finished_at},
-    fault::{lift, not_found, unsupported},
-    undo::{
-        driver::{Backups, History, Request},
-        order::{Order, Report},
-    },
+    undo::driver::{Backups, History, Request},
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use std::{
@@ -69,10 +67,10 @@ struct Job<'j> {
 
 #[async_trait::async_trait]
 impl Backups for &Job<'_> {
-    async fn open(&self, index: usize) -> Option<Result<Snapshot, Fault>> {
+    async fn open(&self, index: usize) -> Option<Result<Snapshot>> {
         let opened = restore_job::open(self.context, *self.bases.get(index)?).await;
         let checked = opened.and_then(|opened| opened.check_source(self.source).map(|()| opened.snapshot));
-        Some(checked.map_err(|error| Fault::new(error.kind(), error.to_string())))
+        Some(checked.map_err(|error| Fault::new(error.kind, error.to_string())))
     }
 }
 
@@ -82,15 +80,15 @@ impl History for Job<'_> {
         self.source
     }
 
-    async fn bases(&self) -> Result<(Box<dyn Backups + Send + '_>, Journal), Fault> {
+    async fn bases(&self) -> Result<(Box<dyn Backups + Send + '_>, Journal)> {
         Ok((Box::new(self), self.journal.clone()))
     }
 
-    async fn base_before(&self, position: StreamPosition) -> Result<(Snapshot, StreamReader), Fault> {
+    async fn base_before(&self, position: StreamPosition) -> Result<(Snapshot, StreamReader)> {
         let (streams, mut index) = (self.journal.streams(), 0);
         let precedes = |start| start <= position && streams.span_at(start) == streams.span_at(position);
         while let Some(snapshot) = self.next(&mut index).await? {
-            let start = holdfast_drivers::position_of(&snapshot).await.map_err(lift)?;
+            let start = holdfast_drivers::position_of(&snapshot).await?;
             if start.and_then(|start| start.in_journal).is_some_and(precedes) {
                 return Ok((snapshot, streams));
             }
@@ -110,8 +108,7 @@ pub(crate) fn scratch_root(config: &Config) -> PathBuf {
 }
 
 fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
-    serde_json::from_str(json)
-        .map_err(|error| AgentError::Invalid(format!("the options are not valid: {error}")))
+    serde_json::from_str(json).map_err(|error| fault::invalid(format!("the options are not valid: {error}")))
 }
 
 /// `options` are those of the request.
@@ -130,13 +127,13 @@ pub(crate) async fn run(
         },
     ) = (permission::read(&context.config, source)?, parse(&spec.options)?);
     if is_overdue {
-        return Err(AgentError::timeout(
+        return Err(fault::timeout(
             "nothing was changed, because the job waited too long for this agent; repeat the command",
         ));
     }
     let first = bases
         .first()
-        .ok_or_else(|| AgentError::fault(ErrorKind::NotFound, "the source has no usable snapshot"))?;
+        .ok_or_else(|| Fault::new(ErrorKind::NotFound, "the source has no usable snapshot"))?;
     let opened = restore_job::open(context, *first).await?;
     opened.check_source(source)?;
     let journal = restore_job::journal::journal(source, &opened, &context.state.keys_for(source)).await?;
@@ -190,24 +187,22 @@ impl Job<'_> {
         snapshots.sort_by_key(finished_at);
         let kind = newest.root().sealed.source_kind();
         let events = kind.and_then(|kind| holdfast_drivers::client(kind.as_str())?.events());
-        let scanned = match (Backup::find(newest).await.map_err(error_with_hint)?, events) {
+        let scanned = match (Backup::find(newest).await?, events) {
             (Some(backup), _) => scan_wal(&self.journal, &snapshots, &backup, findings, None).await,
             (None, Some(Events::Stream(search))) => {
                 search.scan(&self.journal.streams(), snapshots, findings).await
             }
             _ => {
-                return Err(AgentError::unsupported(
+                return Err(fault::unsupported(
                     "an agent cannot list the events of this source",
                 ));
             }
         };
-        scanned.map_err(error_with_hint)
+        scanned.map_err(Fault::from)
     }
 
     async fn undo(&self, mut order: Order) -> Result<Report> {
-        order
-            .check()
-            .map_err(|reason| AgentError::Invalid(reason.into()))?;
+        order.check().map_err(|reason| fault::invalid(reason))?;
         let (dir, id) = (
             permission::dir(&self.context.config, self.source),
             self.context.job,
@@ -231,7 +226,7 @@ impl Job<'_> {
             if !report.outcome.is_committed {
                 let last = dir.join("conflicts.jsonl");
                 remove_file(&last)?;
-                std::fs::hard_link(&conflicts, &last).map_err(AgentError::io("create", &last))?;
+                std::fs::hard_link(&conflicts, &last).map_err(fault::io_at("create", &last))?;
                 remove_file(&std::mem::replace(&mut conflicts, last))?;
             }
             report.conflicts_file = Some(conflicts.display().to_string());
@@ -240,7 +235,7 @@ impl Job<'_> {
         Ok(report)
     }
 
-    async fn run_undoer(&self, order: Order, job_dir: PathBuf, conflicts: &Path) -> Result<Report, Fault> {
+    async fn run_undoer(&self, order: Order, job_dir: PathBuf, conflicts: &Path) -> Result<Report> {
         let undoer = holdfast_drivers::agent_undoers()
             .find(|undoer| undoer.accepts(&order))
             .ok_or_else(|| unsupported("this event cannot be undone in a server"))?;
@@ -252,9 +247,6 @@ impl Job<'_> {
             options: restore_job::options(self.context, &Arc::default(), !self.commit),
         };
         let prepared = undoer.prepare_job(request, config, &self.login, job_dir).await;
-        prepared
-            .map_err(lift)?
-            .run(self, self.commit, Some(conflicts))
-            .await
+        prepared?.run(self, self.commit, Some(conflicts)).await
     }
 }

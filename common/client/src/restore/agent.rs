@@ -1,12 +1,12 @@
 //! Builds and submits the request for a restore on an agent's host. No key leaves this machine.
 
 use super::RestoreRequest;
-use crate::{
-    cluster::{Cluster, Control, bytes_of, job_id, request_id},
-    error::{Result, invalid, unsupported},
-};
+use crate::cluster::{Cluster, Control, bytes_of, job_id, request_id};
 use bytes::Bytes;
-use holdfast_core::{JobId, Name, SnapshotId};
+use holdfast_core::{
+    JobId, Name, Result, SnapshotId,
+    fault::{invalid, unsupported},
+};
 use holdfast_driver_postgres::restore::TargetAction;
 use holdfast_proto::v1;
 use std::ffi::{OsStr, OsString};

@@ -6,15 +6,14 @@
 use crate::{
     address::{Address, At},
     cluster::Cluster,
-    error::{Result, lift},
     format::short_time,
     journal::{self, Journal},
     latest::{self, Purpose},
     notice::Notice,
     rows::SnapshotRow,
 };
-use holdfast_core::{StreamRange, UnixMillis};
-use holdfast_driver_postgres::restore::{Generation, RecoveryTarget};
+use holdfast_core::{Generation, Result, StreamRange, UnixMillis};
+use holdfast_driver_postgres::restore::RecoveryTarget;
 use holdfast_restore::{StreamTail, read_tail};
 
 /// Selects the journal generation for an address and a recovery target, and returns its listing, its number and its
@@ -47,9 +46,7 @@ pub(super) async fn journal(
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
 
     // The stream tail is read first, because its frames may move into a journal page during the listing.
-    let mut tail = read_tail(cluster.connection.clone(), source, Some(generation))
-        .await
-        .map_err(lift)?;
+    let mut tail = read_tail(cluster.connection.clone(), source, Some(generation)).await?;
     let mut journal = journal::journal(cluster, source, Some(generation)).await?;
     // Keep only WAL. The journal may also hold the streams of other source kinds.
     tail.frames.retain(|frame| frame.range.stream.is_timeline());

@@ -1,11 +1,7 @@
 //! Explains that a PostgreSQL recovery needs WAL which retention has deleted.
 
-use crate::{
-    error::{Result, lift, not_found},
-    format::short_time,
-    journal::Journal,
-};
-use holdfast_core::{SourceRef, UnixMillis};
+use crate::{format::short_time, journal::Journal};
+use holdfast_core::{Result, SourceRef, UnixMillis, fault::not_found};
 use holdfast_driver_postgres::restore::{
     Backup, PostgresError, RecoverTo, RecoveryTarget, find_recovery_path,
 };
@@ -44,11 +40,11 @@ impl ExpiredWal {
         {
             return Ok(());
         }
-        let Some(backup) = Backup::find(base).await.map_err(lift)? else {
+        let Some(backup) = Backup::find(base).await? else {
             return Ok(());
         };
-        let Err(RestoreError::Postgres(PostgresError::WalMissing { missing, .. })) =
-            find_recovery_path(to, &backup).await
+        let error = find_recovery_path(to, &backup).await.err();
+        let Some(PostgresError::WalMissing { missing, .. }) = error.as_ref().and_then(RestoreError::downcast)
         else {
             return Ok(());
         };

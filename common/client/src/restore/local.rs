@@ -1,7 +1,10 @@
 //! A restore to this machine, as files or as a PostgreSQL data directory.
 
 use super::{FileOptions, RecoveryOptions, find_postgres_backup};
-use crate::error::{Result, conflict, invalid, io, lift};
+use holdfast_core::{
+    Result,
+    fault::{conflict, invalid, io},
+};
 use holdfast_driver_postgres::restore::{
     self as postgres, Backup, Network, Note, RecoverTo, RecoveryMode, ServerRole, Start, StartTrial,
     Starting, TrialReport, Until,
@@ -131,9 +134,7 @@ impl LocalRestore {
     async fn execute(&self, options: RestoreOptions, serve: Option<Command>) -> Result<LocalOutcome> {
         let Some(backup) = &self.backup else {
             return Ok(LocalOutcome {
-                report: restore(&self.snapshot, &self.target, options)
-                    .await
-                    .map_err(lift)?,
+                report: restore(&self.snapshot, &self.target, options).await?,
                 cluster: None,
                 is_standby: false,
                 notes: Vec::new(),
@@ -171,13 +172,9 @@ impl LocalRestore {
                 .await
                 .map(|report| (report, None)),
         };
-        let (outcome, starting) = outcome.map_err(lift)?;
+        let (outcome, starting) = outcome?;
         let trial = match trial.filter(|_| outcome.report.problems.count == 0) {
-            Some(trial) => Some(
-                postgres::try_start(&self.snapshot, backup, trial)
-                    .await
-                    .map_err(lift)?,
-            ),
+            Some(trial) => Some(postgres::try_start(&self.snapshot, backup, trial).await?),
             None => None,
         };
         Ok(LocalOutcome {

@@ -10,19 +10,20 @@ use crate::{
     address::{Address, At},
     cluster::Cluster,
     data::Opener,
-    error::{Result, conflict, invalid, lift, not_found},
     format,
     latest::{self, Purpose},
     rows::SnapshotRow,
     streams::journal_files,
 };
-use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_core::{
+    Generation, Result, SourceRef, UnixMillis,
+    fault::{conflict, invalid, not_found},
+};
 use holdfast_driver_postgres::restore::{
-    Backup, Generation, PostgresError, RecoverTo, Recovery, RecoveryTarget, TimelineHistory,
-    find_recovery_path, followed,
+    Backup, PostgresError, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, find_recovery_path, followed,
 };
 use holdfast_restore::{
-    GrpcJournalRoots, Journal, RestoreError, Snapshot,
+    GrpcJournalRoots, Journal, Snapshot,
     latest::selection::{
         Measure, Rule,
         planner::{self, Request},
@@ -153,7 +154,7 @@ pub async fn choose_to(
     if let Some(spools) = &pending_spools
         && matches!(recover_to.recovery.target, RecoveryTarget::Time(_))
         && !options.accept_loss
-        && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
+        && let Some(backup) = Backup::find(&snapshot).await?
         && find_recovery_path(&recover_to, &backup)
             .await
             .is_ok_and(|recovery_path| recovery_path.is_open_ended)
@@ -274,7 +275,7 @@ async fn select_base(
         let row = &before_target[index];
         facts[index].is_excluded = true;
         let snapshot = opener.open(row).await?;
-        let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
+        let Some(backup) = Backup::find(&snapshot).await? else {
             continue;
         };
         if !precedes(&backup, target) {
@@ -287,7 +288,7 @@ async fn select_base(
                     recovery: recovery.clone(),
                     journal: journal_for(&snapshot),
                 };
-                let history = followed(&recover_to, &backup).await.map_err(lift)?;
+                let history = followed(&recover_to, &backup).await?;
                 journal_and_history.insert((recover_to.journal, history))
             }
         };
@@ -354,14 +355,12 @@ async fn has_gap(recovery: &Recovery, journal: &Journal, backup: &Backup) -> boo
         recovery: recovery.clone(),
         journal: journal.clone(),
     };
-    matches!(
-        find_recovery_path(&recover_to, backup).await,
-        Err(RestoreError::Postgres(PostgresError::WalMissing { .. }))
-    )
+    let path = find_recovery_path(&recover_to, backup).await;
+    path.is_err_and(|error| matches!(error.downcast(), Some(PostgresError::WalMissing { .. })))
 }
 
 /// The error for a target that no snapshot precedes. It names the earliest usable snapshot in `after_target`, if any.
-fn no_base_fault(source: &SourceRef, after_target: &[SnapshotRow]) -> holdfast_net::Fault {
+fn no_base_fault(source: &SourceRef, after_target: &[SnapshotRow]) -> holdfast_core::Fault {
     let usable = after_target.iter().filter(|row| latest::is_base(row));
     let earliest_finish = usable.map(|row| row.finished_millis).min();
     let about_earliest = match earliest_finish.and_then(format::time) {
@@ -405,8 +404,8 @@ async fn find_more_advanced_base(
         }
         let read = async {
             let snapshot = opener.open(row).await?;
-            let backup = Backup::find(&snapshot).await.map_err(lift)?;
-            Ok::<_, holdfast_net::Fault>((snapshot, backup))
+            let backup = Backup::find(&snapshot).await?;
+            Ok::<_, holdfast_core::Fault>((snapshot, backup))
         };
         match read.await {
             Ok((snapshot, Some(backup))) if is_valid_base(&backup) => {

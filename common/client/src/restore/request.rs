@@ -1,10 +1,7 @@
 //! The parameters of a restore, independent of how the user entered them.
 
-use crate::{
-    address::{Address, parse_at, parse_time},
-    error::{Result, invalid},
-};
-use holdfast_core::{Name, StreamPosition};
+use crate::address::{Address, parse_at, parse_time};
+use holdfast_core::{Name, Result, StreamPosition, fault::invalid};
 use holdfast_driver_postgres::restore::{
     Lsn, NO_ARCHIVE, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };

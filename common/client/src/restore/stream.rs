@@ -8,14 +8,14 @@ use crate::{
     address::{At, parse_at},
     cluster::Cluster,
     data::Opener,
-    error::{Result, fault, invalid, lift},
     events,
     latest::{self, Purpose},
     rows::SnapshotRow,
     streams::open_streams,
 };
-use holdfast_core::{ErrorKind, SourceRef, StreamId, StreamPosition, exact_time};
-use holdfast_driver_postgres::restore::Generation;
+use holdfast_core::{
+    ErrorKind, Fault, Generation, Result, SourceRef, StreamId, StreamPosition, exact_time, fault::invalid,
+};
 use holdfast_drivers::position_of;
 use holdfast_restore::{
     Snapshot, StreamReader,
@@ -139,7 +139,7 @@ async fn select_before(
         let StreamPosition { stream, offset } = position;
         let text =
             format!("the backups of {source} do not contain events at offset {offset} of stream {stream}");
-        fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl events {source}"))
+        Fault::new(ErrorKind::NotFound, text).with_hint(format!("holdfastctl events {source}"))
     };
     if request.recovery.implied_target().is_some() {
         return Err(invalid("--action applies only to physical backups of PostgreSQL"));
@@ -161,11 +161,7 @@ async fn select_before(
     let newest = rows.first().ok_or_else(not_found)?;
     let generation = Generation::of_snapshot(newest.sequence);
     let streams = open_streams(cluster, source, newest.vault, Some(generation)).await?;
-    search
-        .time_at(&streams, position)
-        .await
-        .map_err(lift)?
-        .ok_or_else(not_found)?;
+    search.time_at(&streams, position).await?.ok_or_else(not_found)?;
 
     // The catalog's positions only narrow the search, because a rebuilt catalog has none.
     let precedes =
@@ -182,12 +178,9 @@ async fn select_before(
     let opener = Opener::new(cluster).await?;
     for row in candidates {
         let snapshot = opener.open(row).await?;
-        let start = position_of(&snapshot).await.map_err(lift)?;
+        let start = position_of(&snapshot).await?;
         if start.and_then(|start| start.in_journal).is_some_and(precedes)
-            && !search
-                .is_in_snapshot(&streams, position, &snapshot)
-                .await
-                .map_err(lift)?
+            && !search.is_in_snapshot(&streams, position, &snapshot).await?
         {
             if !matches!(address.at, At::Snapshot(_)) {
                 latest::warn_of_doubts(row, &rows, &cluster.notices);
@@ -202,7 +195,7 @@ async fn select_before(
     }
     let text =
         format!("no selected snapshot of {source} precedes the event in the stored replication stream");
-    Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl get snapshots {source}")))
+    Err(Fault::new(ErrorKind::NotFound, text).with_hint(format!("holdfastctl get snapshots {source}")))
 }
 
 /// Returns the kind and the visible snapshots, newest first, of a source that is or was continuous. Returns `None` for
@@ -273,7 +266,7 @@ async fn find_base(
     let mut known = Vec::new();
     for row in rows.iter().take(TRIED_MAX) {
         let snapshot = opener.open(row).await?;
-        let position = position_of(&snapshot).await.map_err(lift)?;
+        let position = position_of(&snapshot).await?;
         newest_is_continuous |= known.is_empty() && position.is_some();
         let span = position.and_then(|position| streams.span_at(position.in_journal?));
         known.push(Facts {
@@ -307,7 +300,7 @@ async fn find_base(
              {finished}{next}"
         );
         let hint = format!("to restore that snapshot, specify {source}@{}", newest.id);
-        return Err(fault(ErrorKind::NotFound, text).with_hint(hint));
+        return Err(Fault::new(ErrorKind::NotFound, text).with_hint(hint));
     }
     if newest_is_continuous {
         cluster.notices.warn(format!(

@@ -3,8 +3,8 @@
 use super::{id, optional_id, source, text};
 use crate::format::time;
 use bytes::Bytes;
-use holdfast_core::{ClusterId, JobId, SnapshotId, SourceRef, StoreId, VaultId};
-use holdfast_net::{Fault, job_records};
+use holdfast_core::{ClusterId, Fault, JobId, SnapshotId, SourceRef, StoreId, VaultId};
+use holdfast_net::job_records;
 use holdfast_proto::v1;
 use std::convert::identity;
 
@@ -65,13 +65,13 @@ macro_rules! row {
         }
     };
     (@sort [] $same:tt $computed:tt try_from $name:ident $module:ident::$message:ident $($rest:tt)*) => {
-        impl $crate::rows::FromWire<$module::$message, ::holdfast_net::Fault> for $name {
-            $crate::row!(@function ::holdfast_net::Fault, $same $computed $module::$message $($rest)*);
+        impl $crate::rows::FromWire<$module::$message, ::holdfast_core::Fault> for $name {
+            $crate::row!(@function ::holdfast_core::Fault, $same $computed $module::$message $($rest)*);
         }
 
         impl TryFrom<$module::$message> for $name {
-            type Error = ::holdfast_net::Fault;
-            fn try_from(wire: $module::$message) -> $crate::error::Result<Self> {
+            type Error = ::holdfast_core::Fault;
+            fn try_from(wire: $module::$message) -> ::holdfast_core::Result<Self> {
                 $crate::rows::FromWire::from_wire(wire)
             }
         }

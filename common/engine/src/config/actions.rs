@@ -1,31 +1,18 @@
-//! The sections `[action.NAME]`, `[check.NAME]` and `[standby.NAME]` of `agent.toml`, and the rules for their use.
+//! The sections `[action.NAME]` of `agent.toml`, and the rules for drills.
 //!
 //! Recovery plans refer to these sections by name. A `drill` argument is the name of the plan if the job is part of a
 //! drill, and `None` otherwise.
 
-use crate::{
-    config::{
-        Config,
-        commands::{Interval, check_environment},
-        postgres::{ClusterConfig, is_remote},
-    },
-    error::{AgentError, Result},
+use super::named;
+use crate::config::{
+    Config,
+    commands::{Interval, check_environment},
+    no_section,
 };
-use holdfast_core::{Name, SourceRef};
-use holdfast_dump::{Server, ServerConfig};
-use holdfast_redis::InstanceConfig;
+use holdfast_core::{Name, Result, fault};
 use holdfast_restore::command::{CommandLine, Environment};
-use reqwest::Url;
 use serde::Deserialize;
-use std::{
-    collections::BTreeMap,
-    fmt,
-    path::PathBuf,
-    sync::{Arc, atomic::AtomicBool},
-};
-
-/// Placeholder for the drill's directory in the address of a check.
-const DRILL_DIR: &str = "{drill_dir}";
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// A command that recovery plans may run.
 #[derive(Debug, Clone, Deserialize)]
@@ -54,337 +41,27 @@ impl ActionConfig {
     }
 }
 
-/// A check that recovery plans may run. Exactly one of `tcp`, `http`, `postgres` and `redis` is set.
-#[derive(Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CheckConfig {
-    tcp: Option<String>,
-    http: Option<String>,
-    postgres: Option<String>,
-    redis: Option<String>,
-    status: Option<u16>,
-    query: Option<String>,
-    command: Option<Vec<String>>,
-    pub password_file: Option<PathBuf>,
-    pub tls_ca_file: Option<PathBuf>,
-    pub contains: Option<String>,
-    pub equals: Option<String>,
-    pub min: Option<f64>,
-    pub max: Option<f64>,
-    #[serde(default)]
-    drill: bool,
-}
-
-/// Omits all fields, because a URL may contain a token.
-impl fmt::Debug for CheckConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CheckConfig").finish_non_exhaustive()
-    }
-}
-
-/// The endpoint of a check and the request to send to it.
-#[derive(Clone)]
-pub enum Target {
-    Tcp(String),
-    /// The URL and the expected status.
-    Http(Url, Option<u16>),
-    /// The server and the query.
-    Postgres(Box<Server>, String),
-    /// The instance and the command.
-    Redis(Box<InstanceConfig>, Vec<String>),
-}
-
-impl Target {
-    /// Sends the command of a check that has one, and returns the reply unless it is null. Blocks.
-    pub fn send_command(&self, cancel: Arc<AtomicBool>) -> Result<Option<String>> {
-        match self {
-            Self::Redis(instance, words) => {
-                Ok(holdfast_redis::topology::query_primary(instance, words, cancel)?)
-            }
-            Self::Tcp(_) | Self::Http(..) | Self::Postgres(..) => Ok(None),
-        }
-    }
-}
-
-impl CheckConfig {
-    pub fn check(&self) -> Result<(), String> {
-        let is_database = self.postgres.is_some() || self.redis.is_some();
-        let violations = [
-            (
-                self.status.is_some() && self.http.is_none(),
-                "`status` requires `http`",
-            ),
-            (
-                self.query.is_some() && self.postgres.is_none(),
-                "`query` requires `postgres`",
-            ),
-            (
-                self.command.is_some() && self.redis.is_none(),
-                "`command` requires `redis`",
-            ),
-            (
-                self.command.as_ref().is_some_and(Vec::is_empty),
-                "`command` is empty",
-            ),
-            (
-                self.password_file.is_some() && !is_database,
-                "`password_file` requires `postgres` or `redis`",
-            ),
-            (
-                self.tcp.is_some() && (self.has_expectation() || self.tls_ca_file.is_some()),
-                "a `tcp` check only connects, and accepts no other setting than `drill`",
-            ),
-            (
-                self.status.is_some_and(|status| !(100..600).contains(&status)),
-                "`status` must be 100 to 599",
-            ),
-            (
-                self.min.zip(self.max).is_some_and(|(min, max)| min > max),
-                "`max` is less than `min`",
-            ),
-            (
-                self.tls_ca_file.as_ref().is_some_and(|path| !path.is_absolute()),
-                "`tls_ca_file` is not an absolute path",
-            ),
-        ];
-        match violations.into_iter().find(|(is_wrong, _)| *is_wrong) {
-            Some((_, message)) => Err(message.into()),
-            // Any path will do as the drill's directory, because the target is only parsed.
-            None => self.target(self.drill.then_some("/drill")).map(drop),
-        }
-    }
-
-    pub fn has_expectation(&self) -> bool {
-        self.contains.is_some() || self.equals.is_some() || self.min.is_some() || self.max.is_some()
-    }
-
-    /// Parses the check's target, substituting `drill_dir` for the placeholder. Errors do not repeat the address.
-    pub fn target(&self, drill_dir: Option<&str>) -> Result<Target, String> {
-        let address = |text: &str| match drill_dir {
-            Some(dir) => Ok(text.replace(DRILL_DIR, dir)),
-            None if text.contains(DRILL_DIR) => Err(format!(
-                "{DRILL_DIR} is available only in drills, to sections with `drill = true`"
-            )),
-            None => Ok(text.to_owned()),
-        };
-        match (&self.tcp, &self.http, &self.postgres, &self.redis) {
-            (Some(tcp), None, None, None) => match tcp.rsplit_once(':') {
-                Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                    Ok(Target::Tcp(tcp.clone()))
-                }
-                _ => Err("`tcp` must be HOST:PORT".into()),
-            },
-            (None, Some(http), None, None) => match Url::parse(http) {
-                Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(Target::Http(url, self.status)),
-                _ => Err("`http` must be an http:// or https:// URL".into()),
-            },
-            (None, None, Some(connection), None) => {
-                let server = Server::new(&ServerConfig {
-                    connection: address(connection)?,
-                    password_file: self.password_file.clone(),
-                    tls_ca_file: self.tls_ca_file.clone(),
-                    ..ServerConfig::default()
-                });
-                let query = self.query.clone().unwrap_or_else(|| "SELECT 1".into());
-                Ok(Target::Postgres(
-                    Box::new(server.map_err(|error| error.to_string())?),
-                    query,
-                ))
-            }
-            (None, None, None, Some(url)) => {
-                let instance = InstanceConfig {
-                    url: address(url)?,
-                    password_file: self.password_file.clone(),
-                    tls_ca_file: self.tls_ca_file.clone(),
-                    ..InstanceConfig::default()
-                };
-                instance.check().map_err(|error| error.to_string())?;
-                let command = self.command.clone().unwrap_or_else(|| vec!["PING".into()]);
-                Ok(Target::Redis(Box::new(instance), command))
-            }
-            _ => Err("set exactly one of `tcp`, `http`, `postgres` and `redis`".into()),
-        }
-    }
-}
-
-/// A PostgreSQL standby on this host that recovery plans may build and promote.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StandbyConfig {
-    pub source: SourceRef,
-    pub data_dir: PathBuf,
-    /// The standby's `primary_conninfo`.
-    pub primary: String,
-    #[serde(default)]
-    connection: String,
-    password_file: Option<PathBuf>,
-    /// Server options, as for `pg_ctl -o`.
-    pub options: Option<String>,
-}
-
-impl StandbyConfig {
-    pub fn check(&self) -> Result<(), String> {
-        let mut paths = [&self.data_dir].into_iter().chain(&self.password_file);
-        if let Some(path) = paths.find(|path| !path.is_absolute()) {
-            return Err(format!("{} is not an absolute path", path.display()));
-        }
-        // In a libpq string, each keyword is the last word before an `=`.
-        let keys = self
-            .primary
-            .split('=')
-            .filter_map(|part| part.split_whitespace().last());
-        let keys: Vec<&str> = keys.collect();
-        let has_host = keys.contains(&"host") || keys.contains(&"hostaddr");
-        if !has_host || self.primary.contains("://") || self.primary.contains(['\n', '\0']) {
-            return Err(
-                "`primary` must be a libpq string such as \"host=db1 port=5432 user=replicator\"".into(),
-            );
-        }
-        if self.primary.contains(',') {
-            return Err(
-                "`primary` must name one server, so that its state can be checked before a promotion".into(),
-            );
-        }
-        // The string is passed to `psql` as an argument, where other users could read a password.
-        if keys.contains(&"password") || keys.contains(&"sslpassword") {
-            return Err("`primary` contains a password: use passfile=FILE instead".into());
-        }
-        if is_remote(&self.local().settings()?) || self.local().has_several_hosts() {
-            return Err(
-                "`connection` points to another host; specify the standby's socket directory or localhost"
-                    .into(),
-            );
-        }
-        Ok(())
-    }
-
-    /// The settings with which the agent connects to the standby.
-    pub fn local(&self) -> ClusterConfig {
-        ClusterConfig {
-            connection: self.connection.clone(),
-            password_file: self.password_file.clone(),
-            ..ClusterConfig::default()
-        }
-    }
-}
-
 /// The section `[action.NAME]`, if the job may use it.
 pub fn action<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c ActionConfig> {
-    let section = find(&config.action, "action", name)?;
+    let section = named(&config.action, name).ok_or_else(|| no_section("action", name, ""))?;
     check_drill_allowed(section.drill, "action", name, drill).map(|()| section)
-}
-
-/// The section `[check.NAME]`, if the job may use it.
-pub fn check<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c CheckConfig> {
-    let section = find(&config.check, "check", name)?;
-    check_drill_allowed(section.drill, "check", name, drill).map(|()| section)
-}
-
-/// The section `[standby.NAME]`. Drills may not use it: a standby connects to production and inherits its archive.
-pub fn standby<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c StandbyConfig> {
-    if drill.is_some() {
-        return Err(AgentError::NotAllowed(
-            "a drill cannot build or promote a standby".into(),
-        ));
-    }
-    find(&config.standby, "standby", name)
 }
 
 /// Returns the scratch directory and the plan's name, which together determine a drill's directory.
 pub fn drill_location(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
     let scratch = config.scratch.clone().ok_or_else(|| {
-        AgentError::NotAllowed(
-            "a drill needs a scratch directory; set `scratch` in agent.toml and reload the agent".into(),
-        )
+        fault::denied("a drill needs a scratch directory; set `scratch` in agent.toml and reload the agent")
     })?;
-    Ok((scratch, plan.parse().map_err(AgentError::invalid)?))
-}
-
-fn find<'c, T>(sections: &'c BTreeMap<Name, T>, table: &str, name: &str) -> Result<&'c T> {
-    let name: Name = name.parse().map_err(AgentError::invalid)?;
-    sections
-        .get(&name)
-        .ok_or_else(|| AgentError::no_section(table, name, ""))
+    Ok((scratch, plan.parse().map_err(fault::invalid)?))
 }
 
 /// Fails if the job belongs to a drill and the section does not allow drills.
-fn check_drill_allowed(allows_drills: bool, table: &str, name: &str, drill: Option<&str>) -> Result<()> {
+pub fn check_drill_allowed(allows_drills: bool, table: &str, name: &str, drill: Option<&str>) -> Result<()> {
     if drill.is_some() && !allows_drills {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "[{table}.{name}] in agent.toml is for production and cannot run in a drill; set `drill = true` there only \
              if it does not affect production"
         )));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const STANDBY: &str = "[standby.s]\nsource = 'db1/main'\ndata_dir = '/srv/pg'\n";
-
-    fn load(sections: &str) -> Result<Config, String> {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), format!("state_dir = '/x'\n{sections}")).unwrap();
-        Config::load(file.path()).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn drills_use_only_sections_that_allow_them() {
-        let config = load(&format!(
-            "[action.live]\nrun = 'x'\n[action.safe]\nrun = 'x'\ndrill = true\n[check.live]\ntcp = 'h:1'\n\
-             [check.safe]\nredis = 'unix://{{drill_dir}}/s'\ndrill = true\n{STANDBY}primary = 'host = db1'"
-        ))
-        .unwrap();
-        for (name, drill, is_allowed) in [
-            ("live", None, true),
-            ("live", Some("1"), false),
-            ("live", Some(""), false),
-            ("safe", Some("1"), true),
-            ("other", None, false),
-        ] {
-            assert_eq!(
-                action(&config, name, drill).is_ok(),
-                is_allowed,
-                "{name} {drill:?}"
-            );
-            assert_eq!(
-                check(&config, name, drill).is_ok(),
-                is_allowed,
-                "{name} {drill:?}"
-            );
-        }
-        assert!(standby(&config, "s", None).is_ok() && standby(&config, "s", Some("1")).is_err());
-        assert!(check(&config, "safe", None).unwrap().target(None).is_err());
-    }
-
-    #[test]
-    fn invalid_sections_are_rejected_without_revealing_secrets() {
-        for (sections, reason) in [
-            ("[action.a]", "run"),
-            ("[action.a]\nrun = 'x'\ndrill_access = true", "requires `user`"),
-            ("[check.a]", "exactly one"),
-            ("[check.a]\ntcp = 'h:1'\nhttp = 'http://h/SECRET'", "exactly one"),
-            ("[check.a]\ntcp = 'h'", "HOST:PORT"),
-            ("[check.a]\ntcp = 'h:1'\nmin = 1", "only connects"),
-            ("[check.a]\nhttp = 'ftp://h/SECRET'", "https://"),
-            ("[check.a]\nhttp = 'http://h'\nquery = 'x'", "requires `postgres`"),
-            ("[check.a]\npostgres = 'password=SECRET'", "password file"),
-            ("[check.a]\npostgres = 'host={drill_dir}'", "drill = true"),
-            ("[check.a]\nredis = 'redis://h'\ncommand = []", "empty"),
-            (
-                format!("{STANDBY}primary = 'host=h password = SECRET'").as_str(),
-                "passfile",
-            ),
-            (
-                format!("{STANDBY}primary = 'postgresql://u:SECRET@h/'").as_str(),
-                "libpq",
-            ),
-            (format!("{STANDBY}primary = 'port=5432'").as_str(), "libpq"),
-        ] {
-            let error = load(sections).unwrap_err();
-            assert!(error.contains(reason) && !error.contains("SECRET"), "{error}");
-        }
-    }
 }

@@ -221,7 +221,7 @@ mod tests {
     fn load(sections: &str) -> Result<Config, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), format!("state_dir = '/x'\n{sections}")).unwrap();
-        Config::load(file.path()).map_err(|error| error.to_string())
+        Config::load(file.path(), &[]).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -1,14 +1,10 @@
 //! Drop-in files: the `*.toml` files in `agent.d`, beside `agent.toml`. They add to it, and never override it.
 
-use super::{
-    Config, STATE_DIR, TestRestores, postgres::ClusterConfig, sections::WithSections, volumes::VolumesConfig,
-};
-use crate::error::{AgentError, Result};
-use holdfast_core::{Name, escape, shell};
+use super::{Config, STATE_DIR, Sections, Tables, TestRestores};
+use holdfast_core::{Fault, Result, escape, fault, shell};
 use holdfast_net::{durable, settings};
 use serde::Deserialize;
 use std::{
-    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
 };
@@ -30,10 +26,6 @@ struct DropIn {
     allow: Vec<PathBuf>,
     restore_targets: Vec<PathBuf>,
     test_restores: Option<TestRestores>,
-    postgres: BTreeMap<Name, ClusterConfig>,
-    postgres_dump: BTreeMap<Name, holdfast_dump::ServerConfig>,
-    redis: BTreeMap<Name, holdfast_redis::InstanceConfig>,
-    volumes: BTreeMap<Name, VolumesConfig>,
 }
 
 /// The drop-in directory of a configuration file.
@@ -102,17 +94,17 @@ pub fn files(config: &Path, extension: &str) -> Result<Vec<PathBuf>> {
         {
             return Ok(Vec::new());
         }
-        entries => entries.map_err(AgentError::io("list", &dir))?,
+        entries => entries.map_err(fault::io_at("list", &dir))?,
     };
     let mut files = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(AgentError::io("list", &dir))?;
+        let entry = entry.map_err(fault::io_at("list", &dir))?;
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
         if !is_hidden && entry.path().extension().is_some_and(|found| found == extension) {
             files.push(entry.path());
         }
         if files.len() > FILES_MAX {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "{} has more than {FILES_MAX} files",
                 dir.display()
             )));
@@ -125,22 +117,21 @@ pub fn files(config: &Path, extension: &str) -> Result<Vec<PathBuf>> {
 /// Adds the drop-in files of the configuration file `path` to its settings.
 pub(super) fn load_into(config: &mut Config, path: &Path) -> Result<()> {
     for file in files(path, "toml")? {
-        add(config, settings::load(&file)?).map_err(|reason| invalid(&file, reason))?;
+        add_file(config, &file)?;
     }
     Ok(())
 }
 
-fn add(config: &mut Config, WithSections(drop_in, sections): WithSections<DropIn>) -> Result<(), String> {
+fn add_file(config: &mut Config, file: &Path) -> Result<()> {
+    let drop_in = settings::load_with(file, |text| Sections::parse(text, config.sections.tables))?;
+    add(config, drop_in).map_err(|reason| invalid(file, reason))
+}
+
+fn add(config: &mut Config, (drop_in, sections): (DropIn, Sections)) -> Result<(), String> {
     add_items(&mut config.allow, drop_in.allow);
     add_items(&mut config.restore_targets, drop_in.restore_targets);
     config.test_restores = config.test_restores.or(drop_in.test_restores);
-    add_sections("postgres", &mut config.postgres, drop_in.postgres)?;
-    add_sections("postgres_dump", &mut config.postgres_dump, drop_in.postgres_dump)?;
-    add_sections("redis", &mut config.redis, drop_in.redis)?;
-    add_sections("volumes", &mut config.volumes, drop_in.volumes)?;
-    for (kind, new) in sections {
-        add_sections(kind, config.sections.entry(kind).or_default(), new)?;
-    }
+    config.sections.add(&sections)?;
     config.check()
 }
 
@@ -150,21 +141,9 @@ pub(crate) fn fingerprint(config: &Config) -> String {
         &config.allow,
         &config.restore_targets,
         config.test_restores,
-        &config.postgres,
-        &config.redis,
+        &config.sections,
     );
-    let mut text = format!("{settings:?}");
-    // Without these sections, the result stays that of a running agent of an older version.
-    if !config.volumes.is_empty() {
-        text += &format!("{:?}", config.volumes);
-    }
-    if !config.postgres_dump.is_empty() {
-        text += &format!("{:?}", config.postgres_dump);
-    }
-    if !config.sections.is_empty() {
-        text += &format!("{:?}", config.sections);
-    }
-    blake3::hash(text.as_bytes()).to_string()
+    blake3::hash(format!("{settings:?}").as_bytes()).to_string()
 }
 
 fn add_items<T: PartialEq>(list: &mut Vec<T>, items: Vec<T>) {
@@ -175,17 +154,8 @@ fn add_items<T: PartialEq>(list: &mut Vec<T>, items: Vec<T>) {
     }
 }
 
-fn add_sections<T>(kind: &str, all: &mut BTreeMap<Name, T>, new: BTreeMap<Name, T>) -> Result<(), String> {
-    for (name, section) in new {
-        if all.insert(name.clone(), section).is_some() {
-            return Err(format!("[{kind}.{name}] is already defined in another file"));
-        }
-    }
-    Ok(())
-}
-
-fn invalid(file: &Path, reason: impl std::fmt::Display) -> AgentError {
-    AgentError::Invalid(format!("{}: {reason}", file.display()))
+fn invalid(file: &Path, reason: impl std::fmt::Display) -> Fault {
+    fault::invalid(format!("{}: {reason}", file.display()))
 }
 
 /// The new content of a drop-in file.
@@ -197,12 +167,18 @@ pub struct Update {
 impl Update {
     /// Merges `wanted` into the settings of `file`, and checks that the configuration `config` would still load.
     /// Returns `None` if the file already has these settings.
-    pub fn prepare(config: &Path, file: &Path, wanted: Table) -> Result<Option<Self>> {
-        Self::replace(config, file, &Table::new(), wanted)
+    pub fn prepare(config: &Path, tables: Tables, file: &Path, wanted: Table) -> Result<Option<Self>> {
+        Self::replace(config, tables, file, &Table::new(), wanted)
     }
 
     /// As [`Self::prepare`], but first removes the keys and list items in `obsolete`.
-    pub fn replace(config: &Path, file: &Path, obsolete: &Table, wanted: Table) -> Result<Option<Self>> {
+    pub fn replace(
+        config: &Path,
+        tables: Tables,
+        file: &Path,
+        obsolete: &Table,
+        wanted: Table,
+    ) -> Result<Option<Self>> {
         let before = if file.exists() {
             settings::load(file)?
         } else {
@@ -215,11 +191,11 @@ impl Update {
             return Ok(None);
         }
         let text = after.to_string();
-        let mut merged = Config::read(config)?;
+        let mut merged = Config::read(config, tables)?;
         for other in files(config, "toml")?.iter().filter(|other| *other != file) {
-            add(&mut merged, settings::load(other)?).map_err(|reason| invalid(other, reason))?;
+            add_file(&mut merged, other)?;
         }
-        let drop_in = toml::from_str(&text).map_err(|error| invalid(file, error.message()))?;
+        let drop_in = Sections::parse(&text, tables).map_err(|error| invalid(file, error.message()))?;
         add(&mut merged, drop_in).map_err(|reason| invalid(file, reason))?;
         Ok(Some(Self {
             file: file.into(),
@@ -258,7 +234,7 @@ fn merge(table: &mut Table, wanted: Table) {
 pub fn create_dir(dir: &Path, mode: u32) -> Result<()> {
     holdfast_core::make_shared_dir(dir, mode)
         .and_then(|()| holdfast_fs::sync_dir(holdfast_fs::parent_dir(dir)))
-        .map_err(AgentError::io("create", dir))
+        .map_err(fault::io_at("create", dir))
 }
 
 /// A path as the text of a setting.

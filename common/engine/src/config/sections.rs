@@ -1,104 +1,150 @@
-//! The `[KIND.NAME]` sections of the source kinds that have no typed field in the configuration.
-//!
-//! They are taken out while a file is parsed, so that errors in its other settings keep their line numbers.
+//! The `[TABLE.NAME]` sections of `agent.toml` whose types belong to a source kind.
 
+use super::Config;
 use holdfast_core::Name;
-use serde::de::{
-    self, Deserialize, DeserializeSeed, Deserializer, IntoDeserializer as _, MapAccess, Visitor,
-    value::MapAccessDeserializer,
-};
-use serde_json::Value;
-use std::{collections::BTreeMap, fmt, marker::PhantomData};
+use serde::{Deserialize as _, de::DeserializeOwned};
+use std::{any::Any, collections::BTreeMap, fmt::Debug, sync::Arc};
+use toml::de::{DeTable, Deserializer, Error, ValueDeserializer};
 
-/// The sections, by kind and name.
-pub type Sections = BTreeMap<&'static str, BTreeMap<Name, Value>>;
+/// The tables that a configuration file may have.
+pub type Tables = &'static [&'static dyn AnyTable];
 
-/// Returns the name of the kind whose sections are below this top-level key.
-fn kind_of(key: &str) -> Option<&'static str> {
-    // No released kind has such sections.
-    #[cfg(test)]
-    if key == "test_kind" {
-        return Some("test_kind");
-    }
-    let kind = holdfast_specs::find(key)?;
-    kind.document.check_section.map(|_| kind.name)
+/// Declares the sections `[KEY.NAME]`, which have the type `T`.
+pub struct Table<T> {
+    key: &'static str,
+    check: fn(&T) -> Result<(), String>,
+    check_together: fn(&BTreeMap<Name, T>) -> Result<(), String>,
+    empty: BTreeMap<Name, T>,
 }
 
-/// The content of a file: the typed settings, and the sections.
-pub(super) struct WithSections<T>(pub T, pub Sections);
+impl<T: 'static> Table<T> {
+    /// `check` validates one section when a file is loaded.
+    pub const fn new(key: &'static str, check: fn(&T) -> Result<(), String>) -> Self {
+        Self {
+            key,
+            check,
+            check_together: |_| Ok(()),
+            empty: BTreeMap::new(),
+        }
+    }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithSections<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(FileVisitor(PhantomData))
+    /// Adds a rule for the sections of all files.
+    pub const fn checked_together(mut self, check: fn(&BTreeMap<Name, T>) -> Result<(), String>) -> Self {
+        self.check_together = check;
+        self
+    }
+
+    /// The sections of this table, by name.
+    pub fn of<'c>(&'static self, config: &'c Config) -> &'c BTreeMap<Name, T> {
+        self.typed(config.sections.parsed.get(self.key))
+    }
+
+    /// The section `name`. The error advises to add it.
+    pub fn section<'c>(&'static self, config: &'c Config, name: &str) -> holdfast_core::Result<&'c T> {
+        super::named(self.of(config), name).ok_or_else(|| super::no_section(self.key, name, ""))
+    }
+
+    fn typed<'p>(&'p self, parsed: Option<&'p Parsed>) -> &'p BTreeMap<Name, T> {
+        let sections = parsed.and_then(|parsed| (&**parsed as &dyn Any).downcast_ref());
+        sections.unwrap_or(&self.empty)
     }
 }
 
-struct FileVisitor<T>(PhantomData<T>);
+/// The sections of one table, as a `BTreeMap<Name, T>`.
+type Parsed = Arc<dyn SectionMap>;
 
-impl<'de, T: Deserialize<'de>> Visitor<'de> for FileVisitor<T> {
-    type Value = WithSections<T>;
+pub trait SectionMap: Any + Debug + Send + Sync {}
 
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a table")
-    }
+impl<T: Debug + Send + Sync + 'static> SectionMap for BTreeMap<Name, T> {}
 
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
-        let mut sections = Sections::new();
-        let typed = T::deserialize(MapAccessDeserializer::new(TypedEntries(map, &mut sections)))?;
-        Ok(WithSections(typed, sections))
-    }
+/// A [`Table`] of any type.
+pub trait AnyTable: Sync {
+    fn key(&self) -> &'static str;
+
+    fn parse(&self, value: ValueDeserializer<'_>) -> Result<Parsed, Error>;
+
+    /// Validates the sections of a file, and returns them together with those of the `earlier` files.
+    fn merge(&self, earlier: Option<&Parsed>, new: &Parsed) -> Result<Parsed, String>;
 }
 
-/// The top-level entries of a file without the sections, which it collects.
-struct TypedEntries<'s, A>(A, &'s mut Sections);
+impl<T: DeserializeOwned + Clone + Debug + Send + Sync + 'static> AnyTable for Table<T> {
+    fn key(&self) -> &'static str {
+        self.key
+    }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for TypedEntries<'_, A> {
-    type Error = A::Error;
+    fn parse(&self, value: ValueDeserializer<'_>) -> Result<Parsed, Error> {
+        Ok(Arc::new(BTreeMap::<Name, T>::deserialize(value)?))
+    }
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, mut seed: K) -> Result<Option<K::Value>, A::Error> {
-        loop {
-            match self.0.next_key_seed(KeySeed(seed))? {
-                None => return Ok(None),
-                Some(Key::Typed(key)) => return Ok(Some(key)),
-                Some(Key::Kind(kind, unused)) => {
-                    self.1.insert(kind, self.0.next_value()?);
-                    seed = unused;
-                }
+    fn merge(&self, earlier: Option<&Parsed>, new: &Parsed) -> Result<Parsed, String> {
+        let key = self.key;
+        let mut all = self.typed(earlier).clone();
+        for (name, section) in self.typed(Some(new)) {
+            (self.check)(section).map_err(|reason| format!("[{key}.{name}]: {reason}"))?;
+            if all.insert(name.clone(), section.clone()).is_some() {
+                return Err(format!("[{key}.{name}] is already defined in another file"));
             }
         }
-    }
-
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
-        self.0.next_value_seed(seed)
+        (self.check_together)(&all)?;
+        Ok(Arc::new(all))
     }
 }
 
-enum Key<T, K> {
-    Typed(T),
-    /// The name of a kind, and the seed for the next key.
-    Kind(&'static str, K),
+/// The sections of all tables.
+#[derive(Clone, Default)]
+pub struct Sections {
+    pub tables: Tables,
+    parsed: BTreeMap<&'static str, Parsed>,
 }
 
-/// Passes a key to the typed settings within the parser's call, so that the parser locates an unknown one.
-struct KeySeed<K>(K);
+impl Debug for Sections {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.parsed.fmt(f)
+    }
+}
 
-impl<'de, K: DeserializeSeed<'de>> DeserializeSeed<'de> for KeySeed<K> {
-    type Value = Key<K::Value, K>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        let key = String::deserialize(deserializer)?;
-        if let Some(kind) = kind_of(&key) {
-            return Ok(Key::Kind(kind, self.0));
+impl Sections {
+    pub(super) fn new(tables: Tables) -> Self {
+        Self {
+            tables,
+            parsed: BTreeMap::new(),
         }
-        let key: de::value::StringDeserializer<D::Error> = key.into_deserializer();
-        self.0.deserialize(key).map(Key::Typed)
+    }
+
+    /// Parses a file into its sections, which are not validated yet, and its other settings.
+    pub(super) fn parse<T: DeserializeOwned>(text: &str, tables: Tables) -> Result<(T, Self), Error> {
+        let mut file = DeTable::parse(text)?;
+        let mut sections = Self::new(tables);
+        for table in tables {
+            if let Some(value) = file.get_mut().remove(table.key()) {
+                sections.parsed.insert(table.key(), table.parse(value.into())?);
+            }
+        }
+        Ok((T::deserialize(Deserializer::from(file))?, sections))
+    }
+
+    /// Validates the sections of a file, and adds them.
+    pub(super) fn add(&mut self, new: &Self) -> Result<(), String> {
+        for table in self.tables {
+            if let Some(new) = new.parsed.get(table.key()) {
+                let all = table.merge(self.parsed.get(table.key()), new)?;
+                self.parsed.insert(table.key(), all);
+            }
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::config::Config;
-    use std::{collections::BTreeMap, fs};
+    use super::*;
+    use std::fs;
+
+    static PORTS: Table<BTreeMap<String, u16>> = Table::new("server", |section| match section["port"] {
+        0 => Err("`port` is 0".into()),
+        _ => Ok(()),
+    });
+    static TABLES: Tables = &[&PORTS];
 
     #[test]
     fn sections_are_read_from_all_files() {
@@ -106,27 +152,24 @@ mod tests {
         fs::create_dir(dir.path().join("agent.d")).unwrap();
         let load = |main: &str, drop_in: &str| {
             let path = dir.path().join("agent.toml");
-            fs::write(
-                &path,
-                format!("state_dir = '/x'\n[test_kind.a]\nport = 1\n{main}"),
-            )
-            .unwrap();
+            fs::write(&path, format!("state_dir = '/x'\n[server.a]\nport = 1\n{main}")).unwrap();
             fs::write(dir.path().join("agent.d/more.toml"), drop_in).unwrap();
-            Config::load(&path)
+            Config::load(&path, TABLES)
         };
-        let config = load("[test_kind.c]\nport = 'hid\"den'", "[test_kind.b]\nport = 2").unwrap();
-        let section = |name| config.section::<BTreeMap<String, u16>>("test_kind", name);
-        assert_eq!(
-            (section("a").unwrap()["port"], section("b").unwrap()["port"]),
-            (1, 2)
-        );
+        let config = load("", "[server.b]\nport = 2").unwrap();
+        let port = |name| PORTS.section(&config, name).map(|section| section["port"]);
+        assert_eq!((port("a").unwrap(), port("b").unwrap()), (1, 2));
         for (error, expected) in [
+            (port("d").unwrap_err(), "no section [server.d]"),
             (
-                section("c").unwrap_err(),
-                "[test_kind.c]: invalid type: string, expected u16",
+                load("[server.c]\nport = 'hid\"den'", "").unwrap_err(),
+                "line 5, column 8: port: invalid type: string, expected u16",
             ),
-            (section("d").unwrap_err(), "no section [test_kind.d]"),
-            (load("", "[test_kind.a]").unwrap_err(), "already defined"),
+            (
+                load("", "[server.c]\nport = 0").unwrap_err(),
+                "more.toml: [server.c]: `port` is 0",
+            ),
+            (load("", "[server.a]\nport = 1").unwrap_err(), "already defined"),
             (
                 load("[logs.a]", "").unwrap_err(),
                 "line 4, column 2: unknown field `logs`",

@@ -19,11 +19,10 @@ use super::{
     walk::{directory::Directory, entries::entry_after_read, section::Section},
 };
 use crate::{
-    error::Result,
-    selection::{Rules, postgres::pages::ChecksumResult},
+    selection::{Rules, paged::ChecksumResult},
     settled_stat::{SettledStat, is_changed},
 };
-use holdfast_core::limits;
+use holdfast_core::{Result, limits};
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
 use holdfast_restore::sqlite;
 use rustix::{

@@ -8,9 +8,8 @@
 //!
 //! A *cursor* is opaque data with which the source's reader resumes after a record.
 
-use crate::error::{AgentError, Result};
 use holdfast_core::{
-    StreamPosition, StreamRange, UnixMillis,
+    Result, StreamPosition, StreamRange, UnixMillis, fault,
     limits::{JOURNAL_PAGE_FILES, STREAM_CURSOR_MAX, STREAM_ENTRY_TARGET, STREAM_FRAME_TARGET},
 };
 use holdfast_repo::stream::Batch;
@@ -152,7 +151,7 @@ impl Buffer {
     /// Starts a new stream or skips forward to `position`. Fails if `position` is before the current end.
     pub fn switch(&mut self, position: StreamPosition, time: UnixMillis, cursor: &[u8]) -> Result<()> {
         if let Some(end) = self.end.filter(|end| position < *end) {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "cannot continue at offset {} of stream {}, because the journal already reaches offset {} of stream {}",
                 position.offset, position.stream, end.offset, end.stream
             )));
@@ -169,8 +168,8 @@ impl Buffer {
         cursor: Option<&[u8]>,
     ) -> Result<StreamPosition> {
         let Some(end) = self.end else {
-            return Err(AgentError::Internal(
-                "a record was appended before a stream was started".into(),
+            return Err(fault::internal(
+                "a record was appended before a stream was started",
             ));
         };
         if bytes.is_empty() && cursor.is_none() && time <= self.last_time {
@@ -187,7 +186,7 @@ impl Buffer {
         cursor: Option<&[u8]>,
     ) -> Result<StreamPosition> {
         if cursor.is_some_and(|cursor| cursor.len() > STREAM_CURSOR_MAX) {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "a stream cursor must not exceed {STREAM_CURSOR_MAX} bytes"
             )));
         }
@@ -249,8 +248,8 @@ impl Buffer {
     /// Records that the oldest `count` frames in flight have become durable.
     pub fn acknowledge(&mut self, count: u64, now: UnixMillis) -> Result<()> {
         if count > self.in_flight as u64 {
-            return Err(AgentError::Internal(
-                "the controllers acknowledged frames that were not sent".into(),
+            return Err(fault::internal(
+                "the controllers acknowledged frames that were not sent",
             ));
         }
         for _ in 0..count {

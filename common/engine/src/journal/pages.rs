@@ -10,13 +10,9 @@ use super::{
     session::{PageSession, is_session_ended},
     shared::{Shared, page_interval},
 };
-use crate::{
-    blocking::blocking,
-    error::{AgentError, Result},
-};
-use holdfast_core::{ErrorKind, HasKind as _, StreamRange, limits::INTERRUPTION_MAX};
+use crate::blocking::blocking;
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
 use holdfast_net::retry::Backoff;
-use holdfast_postgres::WalFile;
 use holdfast_repo::stream::Batch;
 use std::{
     convert::Infallible, fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration,
@@ -62,8 +58,8 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
     }
 }
 
-/// Archives the file at `path` as `name`.
-pub(super) async fn archive(shared: &Shared, name: WalFile, path: &Path) -> Result<()> {
+/// Archives the file at `path`.
+pub(super) async fn archive(shared: &Shared, name: ArchivedFile, path: &Path) -> Result<()> {
     let path = path.to_owned();
     let file = blocking(move || FinishedWal::open(name, &path)).await?;
     let backoff = Backoff::within(WAL_RETRY_TIMEOUT).at_most(WAL_RETRY_PAUSE_MAX);
@@ -119,7 +115,7 @@ async fn store<F: PageFile + Send + 'static>(
             tracing::warn!(%error, source = %shared.journal.source, "cannot store a journal page");
         }
         let can_retry =
-            is_session_ended(&error) || error.kind().is_transient() || error.kind() == ErrorKind::NoSpace;
+            is_session_ended(&error) || error.kind.is_transient() || error.kind == ErrorKind::NoSpace;
         if !can_retry || !backoff.pause().await {
             return Err(error);
         }
@@ -190,13 +186,13 @@ async fn store_once<F: PageFile + Send + 'static>(
     Ok(())
 }
 
-fn conflict_error(shared: &Shared, name: &str) -> AgentError {
+fn conflict_error(shared: &Shared, name: &str) -> Fault {
     let text = format!(
         "{name} is already in the journal with different content, which is retained; this server was rolled back, or a \
          copy of it is also running. If this is the correct server, stop any others and run `holdfastctl journal reset {}`",
         shared.journal.source
     );
-    AgentError::conflict(text)
+    fault::conflict(text)
 }
 
 /// An encoded range entry.
@@ -238,20 +234,28 @@ impl PageFile for RangeEntry {
     }
 }
 
+/// Describes a file that is added to a journal.
+pub struct ArchivedFile {
+    pub name: String,
+    /// The lengths that a complete file can have.
+    pub lengths: std::ops::RangeInclusive<u64>,
+    /// The part of a stream that the file replaces.
+    pub covers: Option<holdfast_core::StreamRange>,
+}
+
 /// A WAL file that a follower has received completely and no longer writes to.
 struct FinishedWal {
-    name: WalFile,
+    name: String,
     file: File,
     len: u64,
 }
 
 impl FinishedWal {
-    fn open(name: WalFile, path: &Path) -> Result<Self> {
-        let file = File::open(path).map_err(AgentError::io("open", path))?;
-        let len = file.metadata().map_err(AgentError::io("inspect", path))?.len();
-        let max = name.len_max() as u64;
-        if len > max || (len < max && matches!(name, WalFile::Segment(_) | WalFile::Partial(_))) {
-            return Err(AgentError::Invalid(format!(
+    fn open(ArchivedFile { name, lengths, .. }: ArchivedFile, path: &Path) -> Result<Self> {
+        let file = File::open(path).map_err(fault::io_at("open", path))?;
+        let len = file.metadata().map_err(fault::io_at("inspect", path))?.len();
+        if !lengths.contains(&len) {
+            return Err(fault::invalid(format!(
                 "cannot archive {} as {name}: its length of {len} bytes is wrong",
                 path.display()
             )));
@@ -262,7 +266,7 @@ impl FinishedWal {
 
 impl PageFile for FinishedWal {
     fn name(&self) -> String {
-        self.name.to_string()
+        self.name.clone()
     }
 
     fn size(&self) -> u64 {
@@ -274,6 +278,6 @@ impl PageFile for FinishedWal {
     }
 
     fn about(&self) -> Result<FileMetadata> {
-        FileMetadata::of(&self.file, &self.name.to_string())
+        FileMetadata::of(&self.file, &self.name)
     }
 }

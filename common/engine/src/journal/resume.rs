@@ -9,18 +9,15 @@ use super::{
     session::{Journal, wire},
     shared::Shared,
 };
-use crate::{
-    blocking::blocking,
-    error::{AgentError, Result},
-    remote::data_client,
-};
+use crate::{blocking::blocking, remote::data_client};
 use holdfast_core::{
-    ErrorKind, HasKind as _, RANGE_ENTRY_PREFIX, SnapshotId, StreamPosition, StreamRange, UnixMillis,
+    ErrorKind, Fault, HasKind as _, RANGE_ENTRY_PREFIX, Result, SnapshotId, StreamPosition, StreamRange,
+    UnixMillis, fault,
     limits::{MESSAGE_MAX, STREAM_ENTRY_MAX},
 };
 use holdfast_net::{
-    Fault,
     client::{ConnectOptions, Connection, connect},
+    status::from_status,
 };
 use holdfast_proto::v1::{
     BrowseJournalRequest, JournalFile, ReadStreamTailRequest, ReadStreamTailResponse,
@@ -82,7 +79,7 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
     if let Some((range, file)) = entry {
         let cursor = match read_cursor(journal, connection, range, &file).await {
             // One lost page must not stop the protection of all later data.
-            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
+            Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {
                 tracing::error!(%error, source = %journal.source, "cannot read the journal's last page; resuming without its cursor");
                 Vec::new()
             }
@@ -94,7 +91,7 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
     // Load the stream tail. Whenever the buffer is full, wait until some of it has been stored in a page.
     let mut codec = shared.codec()?;
     let mut tail = read_tail(journal, connection).await?;
-    while let Some(response) = tail.message().await.map_err(Fault::from)? {
+    while let Some(response) = tail.message().await.map_err(from_status)? {
         shared.check_generation(response.generation)?;
         for bytes in response.frames {
             let frame = codec.open(&Frame::from_bytes(&bytes)?)?;
@@ -116,7 +113,7 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
     let durable = shared.buffer.lock().durable();
     if newest.map(|(range, _)| order(&range)) > durable.as_ref().map(order) {
         let text = "the previous writer stored another page while the stream was being opened";
-        return Err(AgentError::unavailable(text));
+        return Err(fault::unavailable(text));
     }
     let Some(end) = durable else { return Ok(None) };
     let clock = &journal.state.clock;
@@ -158,13 +155,13 @@ async fn read_tail(journal: &Journal, connection: &Connection) -> Result<Streami
         generation: None,
     };
     let call = stream_client(connection.clone()).read_stream_tail(request).await;
-    Ok(call.map_err(Fault::from)?.into_inner())
+    Ok(call.map_err(from_status)?.into_inner())
 }
 
 async fn last_frame(journal: &Journal, connection: &Connection) -> Result<Option<StreamRange>> {
     let mut tail = read_tail(journal, connection).await?;
     let mut last: Option<StreamRange> = None;
-    while let Some(response) = tail.message().await.map_err(Fault::from)? {
+    while let Some(response) = tail.message().await.map_err(from_status)? {
         for frame in response.frames {
             let range = Frame::from_bytes(&frame)?.range;
             last = last.into_iter().chain([range]).max_by_key(order);
@@ -207,7 +204,7 @@ async fn last_entry_with(
             generation: None,
         };
         let response = data_client(connection.clone()).browse_journal(request).await;
-        let listing = response.map_err(Fault::from)?.into_inner();
+        let listing = response.map_err(from_status)?.into_inner();
         let last_name = listing.files.last().map(|file| file.name.clone());
         let entries = listing.files.into_iter();
         let entries = entries.filter_map(|file| Some((StreamRange::from_entry_name(&file.name)?, file)));
@@ -222,8 +219,8 @@ async fn last_entry_with(
             None => return Ok(newest),
             Some(name) if name > after => after = name,
             Some(_) => {
-                return Err(AgentError::Internal(
-                    "the controllers returned the journal listing out of order".into(),
+                return Err(fault::internal(
+                    "the controllers returned the journal listing out of order",
                 ));
             }
         }
@@ -239,7 +236,7 @@ async fn read_cursor(
 ) -> Result<Vec<u8>> {
     let to_fault = |error: RestoreError| Fault::new(error.kind(), error.to_string());
     let _memory_guard = journal.page_memory.lock().await;
-    let page_id = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
+    let page_id = SnapshotId::try_from(&file.page[..]).map_err(fault::invalid)?;
     let (root, _) = GrpcSource::root(connection.clone(), page_id)
         .await
         .map_err(to_fault)?;
@@ -249,7 +246,7 @@ async fn read_cursor(
     let header = &opened.root().clear;
     if !header.is_journal || header.source != journal.source || header.snapshot != page_id {
         let text = format!("the controllers returned the wrong page for {}", file.name);
-        return Err(AgentError::corrupt(text));
+        return Err(fault::corrupt(text));
     }
     let (content, path) = (EntryBuffer::default(), format!("/{}", file.name));
     opened

@@ -2,14 +2,10 @@
 //! process the pieces of the files in parallel, in bounded memory.
 
 use super::zeros;
-use crate::{
-    config::Config,
-    error::{AgentError, Result},
-    remote::Remote,
-};
+use crate::{config::Config, remote::Remote};
 use bytes::Bytes;
 use holdfast_core::{
-    ChunkId, UnixMillis,
+    ChunkId, Fault, Result, UnixMillis, fault,
     limits::{CHUNK_MAX, PACK_TARGET},
 };
 use holdfast_repo::{
@@ -76,7 +72,7 @@ impl SealedFile {
     ) -> Result<Self> {
         let lengths: Vec<usize> = piece_lengths(len).collect();
         if lengths.len() != ids.len() {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "{name} ({len} bytes) does not consist of {} pieces",
                 ids.len()
             )));
@@ -123,9 +119,7 @@ impl FileMetadata {
 
     /// Reads the metadata of an open file. `name` appears in errors.
     pub fn of(file: &File, name: &str) -> Result<Self> {
-        let metadata = file
-            .metadata()
-            .map_err(AgentError::io("inspect", name.as_ref()))?;
+        let metadata = file.metadata().map_err(fault::io_at("inspect", name.as_ref()))?;
         Ok(Self {
             mode: metadata.mode() & 0o777,
             uid: metadata.uid(),
@@ -248,7 +242,7 @@ struct SealingRun<'a, F> {
     open_pack: Mutex<PackWriter>,
     /// The buffer of an uploaded pack, for reuse.
     spare: Mutex<Vec<u8>>,
-    failure: Mutex<Option<AgentError>>,
+    failure: Mutex<Option<Fault>>,
 }
 
 impl<F: PageFile> SealingRun<'_, F> {
@@ -402,7 +396,7 @@ fn read_piece(file: &impl PageFile, piece: Piece, raw: &mut Vec<u8>) -> Result<(
     }
     raw.resize(piece.len, 0);
     file.read_into(raw, piece.offset)
-        .map_err(AgentError::io("read", file.name().as_ref()))
+        .map_err(fault::io_at("read", file.name().as_ref()))
 }
 
 #[cfg(test)]

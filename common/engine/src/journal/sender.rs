@@ -9,12 +9,11 @@ use super::{
     session::{Journal, Session, timed_out, within},
     shared::{Shared, WriterOptions},
 };
-use crate::error::{AgentError, Result};
-use holdfast_core::{ErrorKind, HasKind as _, StreamRange, limits::INTERRUPTION_MAX};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
 use holdfast_net::{
-    Fault,
     client::{ConnectOptions, Connection, connect},
     retry::Backoff,
+    status::from_status,
 };
 use holdfast_proto::v1::{AppendStreamRequest, AppendStreamResponse};
 use holdfast_repo::stream::FrameCodec;
@@ -46,7 +45,7 @@ impl AppendCall {
     pub async fn open(journal: &Journal, options: WriterOptions) -> Result<Self> {
         match Self::open_once(journal, options).await {
             // The shared session had ended and is now abandoned, so the retry opens a new one.
-            Err(error) if error.kind() == ErrorKind::Fenced => Self::open_once(journal, options).await,
+            Err(error) if error.kind == ErrorKind::Fenced => Self::open_once(journal, options).await,
             opened => opened,
         }
     }
@@ -59,7 +58,7 @@ impl AppendCall {
         )
         .await;
         opened.inspect_err(|error| {
-            if error.kind() == ErrorKind::Fenced {
+            if error.kind == ErrorKind::Fenced {
                 session.abandon();
             }
         })
@@ -78,14 +77,14 @@ impl AppendCall {
             keeps_other_writer: !options.take_over,
             frames: Vec::new(),
         };
-        requests.try_send(first).map_err(AgentError::internal)?;
+        requests.try_send(first).map_err(fault::internal)?;
         let mut client = resume::stream_client(connection.clone());
         let call = client.append_stream(ReceiverStream::new(queued)).await;
-        let mut responses = call.map_err(Fault::from)?.into_inner();
+        let mut responses = call.map_err(from_status)?.into_inner();
         let opened = responses
             .message()
             .await
-            .map_err(Fault::from)?
+            .map_err(from_status)?
             .ok_or_else(ended_early)?;
         journal.state.clock.observe(opened.now);
         Ok(Self {
@@ -113,10 +112,10 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
         let opened_at = Instant::now();
         let Err(error) = send(shared, &mut call, &mut codec).await;
         drop(call);
-        if error.kind() == ErrorKind::Conflict {
+        if error.kind == ErrorKind::Conflict {
             // Another writer has archived the segment that these frames belong to. Report a transient error, so that a
             // new writer is opened, which checks whether the archived WAL is the same.
-            return Err(AgentError::unavailable(error.to_string()));
+            return Err(fault::unavailable(error.to_string()));
         }
         // A call that made progress or lasted long starts a new series of retries.
         let may_retry_immediately = shared.buffer.lock().acknowledged() > acknowledged_before
@@ -130,13 +129,13 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
         let last_time = shared.buffer.lock().last_time();
         if shared.journal.state.clock.is_wrong(last_time) {
             let text = "the controllers' date was corrected; resuming from the end of the journal";
-            return Err(AgentError::fault(ErrorKind::Fenced, text));
+            return Err(Fault::new(ErrorKind::Fenced, text));
         }
         let end_position = journal_end.map(|range| range.end_position());
         let can_resend = shared.buffer.lock().resend(end_position);
         if !can_resend {
             let text = "the journal changed while the stream was disconnected; resuming from its end";
-            return Err(AgentError::fault(ErrorKind::Fenced, text));
+            return Err(Fault::new(ErrorKind::Fenced, text));
         }
     }
 }
@@ -145,12 +144,12 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
 async fn reconnect(
     shared: &Shared,
     options: WriterOptions,
-    mut error: AgentError,
+    mut error: Fault,
     backoff: &mut Backoff,
     mut may_retry_immediately: bool,
 ) -> Result<(AppendCall, Option<StreamRange>)> {
     loop {
-        let can_retry = error.kind().is_transient() || error.kind() == ErrorKind::Fenced;
+        let can_retry = error.kind.is_transient() || error.kind == ErrorKind::Fenced;
         if !can_retry {
             return Err(error);
         }
@@ -169,7 +168,7 @@ async fn reconnect(
             let call = AppendCall::open(&shared.journal, options).await?;
             let (connection, last_entry) = (call.connection.clone(), *shared.last_entry.lock());
             let journal_end = resume::end_after(&shared.journal, &connection, last_entry);
-            Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, journal_end).await?))
+            Ok::<_, Fault>((call, within(RESPONSE_TIMEOUT, journal_end).await?))
         };
         match attempt.await {
             Ok(reopened) => return Ok(reopened),
@@ -201,7 +200,7 @@ async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) ->
         flush = shared.options.is_synchronous;
         tokio::select! {
             response = call.responses.message() => {
-                let response = response.map_err(Fault::from)?.ok_or_else(ended_early)?;
+                let response = response.map_err(from_status)?.ok_or_else(ended_early)?;
                 shared.journal.state.clock.observe(response.now);
                 let (count, now) = (response.acknowledged.saturating_sub(acknowledged), shared.now());
                 shared.buffer.lock().acknowledge(count, now)?;

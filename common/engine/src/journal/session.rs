@@ -9,19 +9,20 @@
 use super::sealing::{PageFile, SealedFile, Sealing};
 use crate::{
     blocking::blocking,
-    error::{AgentError, Result},
     lease,
     limits::JobLimits,
     remote::{GrpcRemote, data_client},
     state::State,
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, HasKind as _, HostLimits, SnapshotId, SourceRef, StreamPosition};
-use holdfast_net::{
-    Fault,
-    client::{ClientTls, ConnectOptions, Connection, connect_pool},
+use holdfast_core::{
+    ErrorKind, Fault, Generation, HasKind as _, HostLimits, Result, SnapshotId, SourceRef, StreamPosition,
+    fault,
 };
-use holdfast_postgres::Generation;
+use holdfast_net::{
+    client::{ClientTls, ConnectOptions, Connection, connect_pool},
+    status::from_status,
+};
 use holdfast_proto::v1::{
     AppendJournalRequest, AppendJournalResponse, CloseSessionRequest, FindJournalRequest, JournalEntry,
     JournalFile, OpenJournalRequest, OpenJournalResponse, SessionRef,
@@ -198,7 +199,7 @@ impl Session {
             reason: reason.into(),
         };
         let mut client = data_client(self.connections[0].clone());
-        let closed = async { Ok(client.close_session(request).await.map_err(Fault::from)?) };
+        let closed = async { Ok(client.close_session(request).await.map_err(from_status)?) };
         if let Err(error) = within(CALL_TIMEOUT, closed).await {
             tracing::debug!(%error, "cannot close the journal; its lease will expire");
         }
@@ -308,7 +309,7 @@ impl Journal {
         } = data_client(connections[0].clone())
             .open_journal(request)
             .await
-            .map_err(Fault::from)?
+            .map_err(from_status)?
             .into_inner();
         self.state.clock.observe(now);
         self.state.journal_opened(&self.source, next_page).await;
@@ -365,7 +366,7 @@ impl Journal {
         let response = data_client(connection.clone())
             .find_journal(request)
             .await
-            .map_err(Fault::from)?
+            .map_err(from_status)?
             .into_inner();
         Ok(response
             .files
@@ -447,7 +448,7 @@ impl Journal {
                 .await
             {
                 Ok(response) => break response.into_inner(),
-                Err(status) => Fault::from(status),
+                Err(status) => from_status(&status),
             };
             match pauses.next() {
                 Some(millis) if fault.kind.is_transient() => {
@@ -457,7 +458,7 @@ impl Journal {
             }
         };
         if !response.missing.is_empty() {
-            return Err(AgentError::fault(
+            return Err(Fault::new(
                 ErrorKind::Fenced,
                 "the controllers are missing chunks of this page; it will be sent again",
             ));
@@ -498,8 +499,8 @@ impl Journal {
 }
 
 /// Whether the error means that the session has ended, so that a new session could succeed.
-pub fn is_session_ended(error: &AgentError) -> bool {
-    matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Interrupted)
+pub fn is_session_ended(error: &Fault) -> bool {
+    matches!(error.kind, ErrorKind::Fenced | ErrorKind::Interrupted)
 }
 
 /// Converts a source reference to its wire form.
@@ -516,8 +517,8 @@ pub async fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -
     response.unwrap_or_else(|_| Err(timed_out()))
 }
 
-pub(super) fn timed_out() -> AgentError {
-    AgentError::timeout("the controllers did not respond in time")
+pub(super) fn timed_out() -> Fault {
+    fault::timeout("the controllers did not respond in time")
 }
 
 #[cfg(test)]

@@ -4,12 +4,10 @@
 //! *sealer* task later stores them in journal pages.
 
 use super::{buffer::Buffer, sealing::Sealing, session::Journal};
-use crate::{
-    config::Config,
-    error::{AgentError, Result},
+use crate::config::Config;
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Name, Result, StreamPosition, StreamRange, UnixMillis, fault,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, StreamPosition, StreamRange, UnixMillis};
-use holdfast_net::Fault;
 use holdfast_repo::stream::FrameCodec;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
@@ -159,24 +157,24 @@ impl Shared {
             return Ok(());
         }
         let text = format!("the journal of {} was reset", self.journal.source);
-        Err(AgentError::fault(ErrorKind::Fenced, text))
+        Err(Fault::new(ErrorKind::Fenced, text))
     }
 
     /// Ends the writer. The first error is the one that callers see.
-    pub fn fail(&self, error: &AgentError) {
+    pub fn fail(&self, error: &Fault) {
         self.failure.lock().get_or_insert_with(|| Fault {
-            hint: error.hint(),
-            ..Fault::new(error.kind(), error.to_string())
+            hint: error.hint.clone(),
+            ..Fault::new(error.kind, error.to_string())
         });
         self.ended.cancel();
     }
 
     /// Returns the error with which the writer ended.
-    pub fn failure(&self) -> AgentError {
+    pub fn failure(&self) -> Fault {
         let failure = self.failure.lock().clone();
         failure.map_or_else(
-            || AgentError::Interrupted("the stream writer was closed".into()),
-            AgentError::Remote,
+            || fault::interrupted("the stream writer was closed"),
+            std::convert::identity,
         )
     }
 

@@ -4,18 +4,14 @@
 //! resumes reading its source after a restart.
 
 use super::{
-    pages,
+    ArchivedFile, pages,
     resume::{self, Resume},
     sender::{self, AppendCall},
     session::{Journal, WriterProgress, within},
     shared::{Shared, WriterOptions, WriterStatus},
 };
-use crate::{
-    config::Config,
-    error::{AgentError, Result},
-};
-use holdfast_core::{Name, StreamId, StreamPosition, StreamRange, UnixMillis, limits::STREAM_RECORD_MAX};
-use holdfast_postgres::WalFile;
+use crate::config::Config;
+use holdfast_core::{Fault, Name, Result, StreamPosition, UnixMillis, limits::STREAM_RECORD_MAX};
 use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
@@ -153,7 +149,7 @@ impl StreamWriter {
     }
 
     /// Waits until the writer has failed or was closed.
-    pub async fn failed(&self) -> AgentError {
+    pub async fn failed(&self) -> Fault {
         self.shared.ended.cancelled().await;
         self.shared.failure()
     }
@@ -162,17 +158,13 @@ impl StreamWriter {
     ///
     /// # Errors
     /// `Conflict` if the journal has different content under that name, or the reason why it could not be stored.
-    pub async fn archive(&self, name: WalFile, path: &Path) -> Result<()> {
+    pub async fn archive(&self, file: ArchivedFile, path: &Path) -> Result<()> {
         // Flush first, because the controllers refuse frames inside a segment that is already stored.
         self.flush().await?;
-        pages::archive(&self.shared, name, path).await?;
-        if let WalFile::Segment(segment) = name {
-            self.shared.buffer.lock().cover(StreamRange {
-                stream: StreamId(segment.timeline().get().into()),
-                start: segment.start().0,
-                end: segment.end().map_or(u64::MAX, |end| end.0),
-                last_time: 0,
-            });
+        let covers = file.covers;
+        pages::archive(&self.shared, file, path).await?;
+        if let Some(range) = covers {
+            self.shared.buffer.lock().cover(range);
             self.shared.progress.notify_waiters();
         }
         Ok(())

@@ -4,8 +4,7 @@
 //! collection has no keys, and removes a copy of a live chunk only if another copy is identical. Copies with new nonces
 //! would therefore accumulate in the store and the index for as long as the source exists.
 
-use crate::error::Result;
-use holdfast_core::ChunkId;
+use holdfast_core::{ChunkId, Result};
 use holdfast_repo::{Opener, Sealer, VaultKeys};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};

@@ -1,9 +1,9 @@
 //! Uploads a pack directly to the primary bucket, through a URL that the leader signs.
 
 use super::{GrpcRemote, throttled};
-use crate::error::Result;
 use bytes::Bytes;
-use holdfast_core::PackId;
+use holdfast_core::{PackId, Result};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1::{RegisterUploadRequest, SignUploadRequest, SignUploadResponse};
 use holdfast_repo::pack::{FIRST_EPOCH_END, has_id};
 use holdfast_store::{DirectClient, SignedUpload, upload_checksum};
@@ -62,10 +62,10 @@ impl GrpcRemote {
 /// Treats an older leader, which a failover may bring, as one that declines.
 fn unless_unimplemented<T: Default>(
     outcome: Result<tonic::Response<T>, tonic::Status>,
-) -> Result<T, holdfast_net::Fault> {
+) -> Result<T, holdfast_core::Fault> {
     match outcome {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Ok(T::default()),
-        Err(status) => Err(status.into()),
+        Err(status) => Err(from_status(status)),
     }
 }

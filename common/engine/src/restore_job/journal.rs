@@ -1,15 +1,9 @@
 //! Loads a source's journal listing from the controllers, for an agent of the same vault.
 
 use super::{OpenSnapshot, SecondaryStore};
-use crate::{
-    error::{AgentError, Result, error_with_hint},
-    job_context::JobContext,
-    journal::wire,
-    remote::data_client,
-};
-use holdfast_core::{SnapshotId, SourceRef};
+use crate::{job_context::JobContext, journal::wire, remote::data_client};
+use holdfast_core::{Generation, Result, SnapshotId, SourceRef, fault};
 use holdfast_net::{client::Connection, retry::across_failover};
-use holdfast_postgres::Generation;
 use holdfast_proto::v1::BrowseJournalRequest;
 use holdfast_repo::VaultKeys;
 use holdfast_restore::{
@@ -43,7 +37,7 @@ pub async fn journal(source: &SourceRef, opened: &OpenSnapshot, keys: &Arc<Vault
 /// Loads the journal to which the source currently archives.
 pub async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
     let (connections, keys) = (context.connect_data().await?, &context.state.keys_for(source));
-    let blobs = GrpcSource::new(connections.clone(), keys.vault()).map_err(error_with_hint)?;
+    let blobs = GrpcSource::new(connections.clone(), keys.vault())?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
     list(source, None, &connections, None, reader, keys).await
 }
@@ -60,13 +54,11 @@ async fn list(
 ) -> Result<Journal> {
     let connection = connections
         .first()
-        .ok_or_else(|| AgentError::Internal("not connected".into()))?;
+        .ok_or_else(|| fault::internal("not connected"))?;
     // Read the stream tail first, because its frames may move into a page during the listing. A secondary store has no
     // stream tail.
     let tail = match store {
-        None => read_tail(connection.clone(), source, generation)
-            .await
-            .map_err(error_with_hint)?,
+        None => read_tail(connection.clone(), source, generation).await?,
         Some(_) => StreamTail::default(),
     };
     let (mut files, mut expired) = (BTreeMap::new(), None);
@@ -88,15 +80,15 @@ async fn list(
             break;
         };
         if last <= after {
-            return Err(AgentError::Internal(
-                "the controllers returned the journal listing out of order".into(),
+            return Err(fault::internal(
+                "the controllers returned the journal listing out of order",
             ));
         }
         for file in page.files {
             if store.is_some_and(|store| file.kept_at >= store.before) {
                 continue;
             }
-            let id = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
+            let id = SnapshotId::try_from(&file.page[..]).map_err(fault::invalid)?;
             let entry = JournalFile {
                 len: file.len,
                 page: id,
@@ -105,7 +97,7 @@ async fn list(
             files.insert(file.name, entry);
         }
         if files.len() > FILES_MAX {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "the journal of {source} has more than {FILES_MAX} files"
             )));
         }

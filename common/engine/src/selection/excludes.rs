@@ -1,8 +1,10 @@
 //! Converts a source's exclude patterns, as users write them, into the rules for one root, and tracks which patterns
 //! had an effect.
 
-use crate::error::{AgentError, Result};
-use holdfast_core::limits::{EXCLUDE_RULE_LEN_MAX, EXCLUDE_RULES_MAX};
+use holdfast_core::{
+    Result, fault,
+    limits::{EXCLUDE_RULE_LEN_MAX, EXCLUDE_RULES_MAX},
+};
 use holdfast_restore::ExcludeRules;
 use std::{
     collections::BTreeSet,
@@ -65,7 +67,7 @@ impl Excludes {
             .iter()
             .map(|(pattern, _)| ExcludeRules::line(pattern, roots, &root_has_entry));
         let lines: Vec<String> = lines.collect();
-        let rules = ExcludeRules::new(lines.iter().map(String::as_str)).map_err(AgentError::Invalid)?;
+        let rules = ExcludeRules::new(lines.iter().map(String::as_str)).map_err(fault::invalid)?;
         Ok(Self {
             patterns: patterns.clone(),
             lines,

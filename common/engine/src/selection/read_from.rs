@@ -1,7 +1,7 @@
 //! Redirects the roots of a selection into file system snapshots. The trees keep their original paths.
 
 use super::{MissingRoot, OPEN_DIR_FLAGS, Root, Rules, Selection, mounts::MountTable, open_beneath};
-use crate::error::{AgentError, Result};
+use holdfast_core::{Result, fault};
 use holdfast_fs::place_of;
 use holdfast_repo::LeftOut;
 use rustix::fs::{AtFlags, FileType, Mode, Stat, StatxFlags, makedev, statx};
@@ -76,11 +76,9 @@ impl Selection {
 fn redirect(original: &Root, snapshots: &BTreeMap<PathBuf, PathBuf>, mounts: &MountTable) -> Result<Root> {
     let shown = Path::new(OsStr::from_bytes(&original.path));
     let Rules::Ignore(excludes) = &original.rules else {
-        return Err(AgentError::Internal(
-            "this root cannot be read from a snapshot".into(),
-        ));
+        return Err(fault::internal("this root cannot be read from a snapshot"));
     };
-    let dir_path = place_of(&original.dir).map_err(AgentError::io("resolve", shown))?;
+    let dir_path = place_of(&original.dir).map_err(fault::io_at("resolve", shown))?;
     // The innermost directory applies. It must be on the root's file system, or its snapshot would lack the root.
     let covering = snapshots.iter().filter_map(|(dir, snapshot)| {
         let dir = dir.canonicalize().ok()?;
@@ -88,13 +86,13 @@ fn redirect(original: &Root, snapshots: &BTreeMap<PathBuf, PathBuf>, mounts: &Mo
         (rustix::fs::stat(&dir).ok()?.st_dev == original.stat.st_dev).then_some((below, snapshot))
     });
     let Some((below, snapshot)) = covering.min_by_key(|(below, _)| below.components().count()) else {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "`read_from` in agent.toml has no snapshot of the file system or subvolume that contains {}; add one and reload the agent",
             dir_path.display()
         )));
     };
     let path = snapshot.join(below);
-    let failed = || AgentError::io("open the file system snapshot", &path);
+    let failed = || fault::io_at("open the file system snapshot", &path);
     let top = rustix::fs::open(snapshot, OPEN_DIR_FLAGS, Mode::empty()).map_err(failed())?;
     let dir = open_beneath(&top, below, OPEN_DIR_FLAGS).map_err(failed())?;
     let stat = match &original.file {
@@ -113,7 +111,7 @@ fn redirect(original: &Root, snapshots: &BTreeMap<PathBuf, PathBuf>, mounts: &Mo
     });
     Ok(Root {
         path: original.path.clone(),
-        mounts: mounts.below(&place_of(&dir).map_err(AgentError::io("resolve", &path))?),
+        mounts: mounts.below(&place_of(&dir).map_err(fault::io_at("resolve", &path))?),
         original_mounts: Some(original_mounts),
         dir,
         file: original.file.clone(),

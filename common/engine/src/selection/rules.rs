@@ -1,9 +1,9 @@
 //! The rules of a root, which decide which of its entries are read and how.
 
-use super::Excludes;
+use super::{Excludes, entry_action::EntryAction};
 use crate::selection::{
     git::{GitRules, StagedRead},
-    postgres::{ClusterRules, RelationPages, increments::ReadPlan},
+    paged::{DatabaseRules, PagedFile},
 };
 use rustix::fs::FileType;
 use std::{
@@ -21,23 +21,12 @@ const WAL_NAME_LEN: usize = 24;
 pub enum Rules {
     /// Everything except the paths that these patterns exclude.
     Ignore(Excludes),
-    /// The files that belong in a backup of the running PostgreSQL cluster that owns the directory.
-    Cluster(ClusterRules),
+    /// The files that belong in a backup of the running database that owns the directory.
+    Database(Box<dyn DatabaseRules>),
     /// Only the regular files with these names, directly in the root.
     Only(BTreeSet<Vec<u8>>),
     /// The Git repositories below the root.
     Git(Arc<GitRules>),
-}
-
-/// How the engine treats a directory entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EntryAction {
-    /// Back up the entry.
-    Take,
-    /// Store an empty directory in its place, whatever its type.
-    Empty,
-    /// Skip the entry.
-    Leave,
 }
 
 impl Rules {
@@ -56,7 +45,7 @@ impl Rules {
     pub fn fate(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> EntryAction {
         let is_excluded = match self {
             Self::Ignore(rules) => rules.is_excluded(path, kind.is_dir()),
-            Self::Cluster(rules) => return rules.action(path, kind, dir),
+            Self::Database(rules) => return rules.action(path, kind, dir),
             Self::Only(names) => !kind.is_file() || !names.contains(path.as_os_str().as_bytes()),
             Self::Git(rules) => !rules.includes(path.as_os_str().as_bytes()),
         };
@@ -73,7 +62,7 @@ impl Rules {
         let is_excluded = match self {
             Self::Ignore(rules) => rules.is_excluded(&path(), is_dir),
             Self::Git(rules) => !rules.includes(path().as_os_str().as_bytes()),
-            Self::Cluster(_) | Self::Only(_) => return None,
+            Self::Database(_) | Self::Only(_) => return None,
         };
         Some(if is_excluded {
             EntryAction::Leave
@@ -86,44 +75,44 @@ impl Rules {
     pub fn recorded(&self, budget: &mut usize) -> Vec<String> {
         match self {
             Self::Ignore(rules) => rules.recorded(budget),
-            Self::Cluster(_) | Self::Only(_) | Self::Git(_) => Vec::new(),
+            Self::Database(_) | Self::Only(_) | Self::Git(_) => Vec::new(),
         }
     }
 
     /// Whether the files are expected to change while they are read. Such files are read only once: PostgreSQL repairs
     /// an inconsistent copy from its WAL, and Git replaces its files atomically.
     pub fn is_live(&self) -> bool {
-        matches!(self, Self::Cluster(_) | Self::Git(_))
+        matches!(self, Self::Database(_) | Self::Git(_))
     }
 
     /// Returns the read order for a directory whose entries must be read in stages.
     pub(crate) fn staged_read(&self, path: impl FnOnce() -> PathBuf) -> Option<StagedRead> {
         match self {
             Self::Git(rules) => rules.staged_read(path().as_os_str().as_bytes()),
-            Self::Ignore(_) | Self::Cluster(_) | Self::Only(_) => None,
+            Self::Ignore(_) | Self::Database(_) | Self::Only(_) => None,
         }
     }
 
     /// Whether a symbolic link at `path` points to data that belongs to the root but was moved elsewhere.
     pub fn is_moved_part(&self, path: &Path) -> bool {
         match self {
-            Self::Cluster(rules) => rules.is_moved_part(path),
+            Self::Database(rules) => rules.is_moved_part(path),
             Self::Ignore(_) | Self::Only(_) | Self::Git(_) => false,
         }
     }
 
-    /// Returns how much of a database's files is read, if the backup has decided that.
-    pub(crate) fn read_plan(&self) -> Option<&ReadPlan> {
+    /// See [`DatabaseRules::reads_unchanged_files`].
+    pub(crate) fn reads_unchanged_files(&self) -> Option<bool> {
         match self {
-            Self::Cluster(rules) => rules.plan.as_deref(),
+            Self::Database(rules) => rules.reads_unchanged_files(),
             Self::Ignore(_) | Self::Only(_) | Self::Git(_) => None,
         }
     }
 
     /// Returns the page layout of the file at `path`, if it is a relation file that a database rewrites page by page.
-    pub fn relation(&self, path: &Path) -> Option<RelationPages<'_>> {
+    pub fn relation(&self, path: &Path) -> Option<Box<dyn PagedFile + '_>> {
         match self {
-            Self::Cluster(rules) => rules.relation(path),
+            Self::Database(rules) => rules.paged_file(path),
             Self::Ignore(_) | Self::Only(_) | Self::Git(_) => None,
         }
     }

@@ -5,9 +5,8 @@ use super::Setups;
 use crate::{
     config::Config,
     detect::{self, Mounts},
-    error::Result,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{ErrorKind, Name, Result, SourceRef};
 use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_proto::v1::{
     ListOwnSourcesRequest, ServedSource, registration_service_client::RegistrationServiceClient,

@@ -12,14 +12,10 @@ pub mod server_file;
 pub mod source;
 pub mod withdrawal;
 
-use crate::{
-    config::drop_in::DEFAULT_CONFIG,
-    error::{AgentError, Result},
-};
+use crate::config::drop_in::DEFAULT_CONFIG;
 use async_trait::async_trait;
 use clap::{ArgMatches, Args, Command};
-use holdfast_core::{ErrorKind, Name};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault, Name, Result};
 use host::{Host, LocalHost};
 use plan::Plan;
 use std::{fmt::Debug, io::IsTerminal as _, path::PathBuf};
@@ -101,21 +97,21 @@ impl Options {
 }
 
 /// An error with the action that resolves it.
-pub fn refusal(kind: ErrorKind, text: impl Into<String>, next: impl Into<String>) -> AgentError {
+pub fn refusal(kind: ErrorKind, text: impl Into<String>, next: impl Into<String>) -> Fault {
     Fault::new(kind, text.into()).with_hint(next.into()).into()
 }
 
 /// A [`refusal`] of a set-up that conflicts with the current state.
-pub fn conflict(text: impl Into<String>, next: impl Into<String>) -> AgentError {
+pub fn conflict(text: impl Into<String>, next: impl Into<String>) -> Fault {
     refusal(ErrorKind::Conflict, text, next)
 }
 
 /// A [`refusal`] for a missing permission.
-pub fn denied(text: impl Into<String>, next: impl Into<String>) -> AgentError {
+pub fn denied(text: impl Into<String>, next: impl Into<String>) -> Fault {
     refusal(ErrorKind::Denied, text, next)
 }
 
 /// A [`refusal`] of invalid options or settings.
-pub fn invalid(text: impl Into<String>, next: impl Into<String>) -> AgentError {
+pub fn invalid(text: impl Into<String>, next: impl Into<String>) -> Fault {
     refusal(ErrorKind::Invalid, text, next)
 }

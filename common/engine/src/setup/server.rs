@@ -1,6 +1,6 @@
 //! What a kind of database implements so that it runs under its own service on a recovered host.
 
-use crate::error::Result;
+use holdfast_core::Result;
 use holdfast_restore::{BlobOpener, Snapshot};
 use std::path::{Path, PathBuf};
 

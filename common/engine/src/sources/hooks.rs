@@ -9,15 +9,14 @@ use crate::{
         Config,
         commands::{HooksConfig, STATE_SUBDIR},
     },
-    error::{AgentError, Result},
     job_context::JobContext,
     lease::Outage,
     state::{State, parse_local_name},
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, Fault, Result, SnapshotId, SourceRef, fault};
 use holdfast_net::durable;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::command::{CommandError, Invocation, Process};
+use holdfast_restore::command::{Invocation, Process};
 use std::{
     path::PathBuf,
     process::Stdio,
@@ -80,7 +79,7 @@ impl<'h> Hooks<'h> {
 
     /// Waits until the backup must stop so that the post-hook can run. Returns the error for the exceeded limit, or
     /// `None` if the job was cancelled.
-    pub async fn wait_for_limit(&self, context: &JobContext, outage: &Outage) -> Option<AgentError> {
+    pub async fn wait_for_limit(&self, context: &JobContext, outage: &Outage) -> Option<Fault> {
         if !self.config.limits_backup() {
             return std::future::pending().await;
         }
@@ -89,7 +88,7 @@ impl<'h> Hooks<'h> {
         let started = Instant::now();
         while !context.is_cancelled() {
             if outage.duration() > outage_timeout {
-                return Some(AgentError::Interrupted(format!(
+                return Some(fault::interrupted(format!(
                     "the backup was stopped to run the post-hook, because the controllers were unreachable for longer than the hooks' timeout of {} s",
                     outage_timeout.as_secs_f64()
                 )));
@@ -99,7 +98,7 @@ impl<'h> Hooks<'h> {
                     "the backup was stopped to run the post-hook after {} s; raise `backup_timeout` in its [hooks] section if the application can wait longer",
                     backup_timeout.as_secs_f64()
                 );
-                return Some(CommandError::new(ErrorKind::Timeout, message).into());
+                return Some(fault::external(ErrorKind::Timeout, message).into());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -186,7 +185,7 @@ pub fn refuse_snapshots(config: &Config, state: &State, source: &SourceRef, prep
     if section_of(config, state, source).is_none_or(|hooks| hooks.read_from.is_empty()) {
         return Ok(());
     }
-    Err(AgentError::Invalid(format!(
+    Err(fault::invalid(format!(
         "`read_from` cannot be combined with {preparation}, which would take effect only after the file system snapshot; \
          prepare the application in the `pre` hook of {source} instead"
     )))

@@ -1,9 +1,9 @@
 //! The traits that a source kind implements. The calling code handles sessions, leases and commits.
 
 use super::writer::SnapshotWriter;
-use crate::{engine::Outcome, error::Result, follow::FollowerContext, job_context::JobContext};
+use crate::{engine::Outcome, follow::FollowerContext, job_context::JobContext};
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef};
 use holdfast_proto::v1::{CheckFinding, StreamPosition};
 
 /// A source kind together with the settings of one source.

@@ -3,12 +3,11 @@
 use crate::{
     blocking::blocking,
     engine::{self, Caches, Outcome, Settings, StreamProducer, StreamWriter, Width},
-    error::{AgentError, Result},
     job_context::JobContext,
     remote::GrpcRemote,
     selection::Selection,
 };
-use holdfast_core::{ChunkId, SourceRef};
+use holdfast_core::{ChunkId, Result, SourceRef, fault};
 use holdfast_net::client::Connection;
 use holdfast_proto::v1::OpenSessionResponse;
 use holdfast_repo::{Root, RootTree};
@@ -63,7 +62,7 @@ impl SnapshotWriter<'_> {
         });
         let no_files = Arc::new(Selection::of_roots(Vec::new(), &[]));
         let outcome = self.run(pass, no_files, Some(producer)).await?;
-        let result = receiver.await.map_err(AgentError::internal)?;
+        let result = receiver.await.map_err(fault::internal)?;
         Ok((outcome, result))
     }
 
@@ -89,7 +88,7 @@ impl SnapshotWriter<'_> {
             && matches!(pass, Pass::First | Pass::Database);
         let is_repeat = matches!(pass, Pass::Repeat(_));
         let is_database = matches!(pass, Pass::Database)
-            || (selection.roots.iter()).any(|root| root.rules.read_plan().is_some());
+            || (selection.roots.iter()).any(|root| root.rules.reads_unchanged_files().is_some());
         let remote = Arc::new(
             GrpcRemote::new(
                 tokio::runtime::Handle::current(),

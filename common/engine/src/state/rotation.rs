@@ -4,8 +4,7 @@
 //! only if it also contains the keys that the agent already has, so controllers cannot forge one.
 
 use super::{Layout, State};
-use crate::error::Result;
-use holdfast_core::limits::KEY_OBJECT_MAX;
+use holdfast_core::{Result, limits::KEY_OBJECT_MAX};
 use holdfast_net::{durable, sealed};
 use holdfast_proto::v1::KeyReport;
 use holdfast_repo::VaultKeys;

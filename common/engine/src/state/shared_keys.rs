@@ -1,8 +1,7 @@
 //! The keys for sources in other vaults, of which an administrator has made this agent a member.
 
 use super::{FILE_MAX, Layout, State, parse_local_name};
-use crate::error::{AgentError, Result};
-use holdfast_core::{Name, SourceRef, limits::KEY_OBJECT_MAX};
+use holdfast_core::{Name, Result, SourceRef, fault, limits::KEY_OBJECT_MAX};
 use holdfast_net::{durable, sealed};
 use holdfast_proto::v1;
 use holdfast_repo::{RootClear, VaultKeys};
@@ -79,13 +78,11 @@ impl State {
     }
 
     fn adopt_shared_keys(&self, shared: &v1::SharedKeys) -> Result<()> {
-        let source: SourceRef = shared.source.parse().map_err(AgentError::invalid)?;
+        let source: SourceRef = shared.source.parse().map_err(fault::invalid)?;
         if source.agent == self.membership.name
             || self.keys.endorse_shared(&shared.source, &shared.sealed_keys) != shared.mac[..]
         {
-            return Err(AgentError::NotAllowed(
-                "no administrator has endorsed them".into(),
-            ));
+            return Err(fault::denied("no administrator has endorsed them"));
         }
         let granted = VaultKeys::decode(&sealed::age_open(
             &shared.sealed_keys,
@@ -97,7 +94,7 @@ impl State {
         match &known {
             Some(known) if known.extends(&granted) && file.exists() => return Ok(()),
             Some(known) if !granted.extends(known) => {
-                return Err(AgentError::Invalid("they conflict with the keys in use".into()));
+                return Err(fault::invalid("they conflict with the keys in use"));
             }
             _ => {}
         }

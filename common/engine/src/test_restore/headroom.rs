@@ -4,11 +4,8 @@
 //! when they are loaded, so [`supervise`] also monitors the remaining resources.
 
 use super::scratch::Scratch;
-use crate::{
-    error::{AgentError, Result},
-    resources::cgroup::Groups,
-};
-use holdfast_core::ErrorKind;
+use crate::resources::cgroup::Groups;
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
 use std::{
@@ -61,7 +58,7 @@ impl Headroom {
     }
 
     /// Returns an error if this headroom has fallen below `reserve`.
-    fn shortfall(self, reserve: Self) -> Option<AgentError> {
+    fn shortfall(self, reserve: Self) -> Option<Fault> {
         let (amount, resource) = if self.space < reserve.space {
             (self.space, "of disk space in `scratch`")
         } else if self.memory < reserve.memory {
@@ -91,7 +88,7 @@ pub async fn supervise<T>(
             let text = format!(
                 "it did not finish within {AUTOMATIC_HOURS_MAX} hours on this busy host. Set `test_agent` or `test_restore` in the policy"
             );
-            return Some(AgentError::fault(ErrorKind::Timeout, text));
+            return Some(Fault::new(ErrorKind::Timeout, text));
         }
         Headroom::of(scratch).shortfall(reserve)
     };
@@ -105,7 +102,7 @@ pub async fn supervise<T>(
 
 /// Runs `work` and polls `shortfall`. Once that returns an error, cancels the work and fails with that error.
 async fn cancel_on<T>(
-    shortfall: impl Fn() -> Option<AgentError>,
+    shortfall: impl Fn() -> Option<Fault>,
     cancel: &AtomicBool,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
@@ -123,7 +120,7 @@ async fn cancel_on<T>(
 }
 
 fn free_space(scratch: &Scratch) -> Result<u64> {
-    let stat = rustix::fs::statvfs(scratch.fd_path()).map_err(AgentError::io("inspect", scratch.path()))?;
+    let stat = rustix::fs::statvfs(scratch.fd_path()).map_err(fault::io_at("inspect", scratch.path()))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
@@ -206,8 +203,8 @@ pub fn restored_bytes(snapshot: &Snapshot, per_file: u64) -> u64 {
     sizes.fold(0, u64::saturating_add)
 }
 
-fn no_space_error(text: String) -> AgentError {
-    AgentError::fault(ErrorKind::NoSpace, text)
+fn no_space_error(text: String) -> Fault {
+    Fault::new(ErrorKind::NoSpace, text)
 }
 
 #[cfg(test)]

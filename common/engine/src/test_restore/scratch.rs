@@ -7,10 +7,9 @@
 
 use crate::{
     driver::{SCRATCH_PREFIX, scratch_name},
-    error::{AgentError, Result},
     resources::pressure::Gate,
 };
-use holdfast_core::JobId;
+use holdfast_core::{JobId, Result, fault};
 use holdfast_fs::{open_below, open_dir, open_file, place_of};
 use holdfast_restore::{join_path, scratch_processes};
 use rustix::{
@@ -79,8 +78,8 @@ impl Scratch {
     /// Like [`Self::make`], but with a given name, which must be a single path component.
     pub fn make_named(root: &Path, name: String, job: JobId) -> Result<Self> {
         let path = root.join(&name);
-        let parent = open_or_make(root).map_err(AgentError::io("create", root))?;
-        let dir = make_in(&parent, name.as_ref()).map_err(AgentError::io("create", &path))?;
+        let parent = open_or_make(root).map_err(fault::io_at("create", root))?;
+        let dir = make_in(&parent, name.as_ref()).map_err(fault::io_at("create", &path))?;
         let handle = DirHandle {
             parent,
             name: name.into(),
@@ -92,18 +91,18 @@ impl Scratch {
             .create_new(true)
             .mode(0o600)
             .open(handle.fd_path().join(MARKER_FILE))
-            .map_err(AgentError::io("create", &marker_path))?;
+            .map_err(fault::io_at("create", &marker_path))?;
         flock(&marker, FlockOperation::NonBlockingLockExclusive)
-            .map_err(AgentError::io("lock", &marker_path))?;
+            .map_err(fault::io_at("lock", &marker_path))?;
         let text = format!(
             "Scratch directory of Holdfast test restore {job}. The agent removes it automatically.\n"
         );
         marker
             .write_all(text.as_bytes())
             .and_then(|()| marker.sync_all())
-            .map_err(AgentError::io("write", &marker_path))?;
+            .map_err(fault::io_at("write", &marker_path))?;
         for dir in [&handle.dir, &handle.parent] {
-            rustix::fs::fsync(dir).map_err(AgentError::io("sync", &path))?;
+            rustix::fs::fsync(dir).map_err(fault::io_at("sync", &path))?;
         }
         Ok(Self {
             path,
@@ -126,7 +125,7 @@ impl Scratch {
 
     /// The directory's path with all symlinks resolved.
     pub fn real_path(&self) -> Result<PathBuf> {
-        place_of(&self.handle.dir).map_err(AgentError::io("resolve", &self.path))
+        place_of(&self.handle.dir).map_err(fault::io_at("resolve", &self.path))
     }
 
     /// Stops the processes that still run in the directory, and removes it. Blocks.
@@ -158,10 +157,10 @@ impl DirHandle {
     pub fn remove(&self, path: &Path) -> Result<()> {
         let mut retries_left = REMOVE_RETRIES_MAX;
         loop {
-            let real_path = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
+            let real_path = place_of(&self.dir).map_err(fault::io_at("resolve", path))?;
             scratch_processes::stop(&real_path)
-                .map_err(AgentError::io("stop the server that runs in", path))?;
-            scratch_processes::detach_dead_mounts(&real_path).map_err(AgentError::io("unmount in", path))?;
+                .map_err(fault::io_at("stop the server that runs in", path))?;
+            scratch_processes::detach_dead_mounts(&real_path).map_err(fault::io_at("unmount in", path))?;
             match self.remove_once(path) {
                 Ok(()) => return Ok(()),
                 Err(error) if retries_left == 0 => return Err(error),
@@ -174,8 +173,8 @@ impl DirHandle {
 
     /// Makes one attempt to remove the directory. The marker is deleted last.
     pub fn remove_once(&self, path: &Path) -> Result<()> {
-        for entry in fs::read_dir(self.fd_path()).map_err(AgentError::io("list", path))? {
-            let entry = entry.map_err(AgentError::io("list", path))?;
+        for entry in fs::read_dir(self.fd_path()).map_err(fault::io_at("list", path))? {
+            let entry = entry.map_err(fault::io_at("list", path))?;
             if entry.file_name() == MARKER_FILE {
                 continue;
             }
@@ -185,13 +184,13 @@ impl DirHandle {
             } else {
                 fs::remove_file(entry.path())
             };
-            removed.map_err(AgentError::io("remove", &path.join(entry.file_name())))?;
+            removed.map_err(fault::io_at("remove", &path.join(entry.file_name())))?;
         }
         match unlinkat(&self.dir, MARKER_FILE, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
-            Err(errno) => return Err(AgentError::io("remove", &path.join(MARKER_FILE))(errno)),
+            Err(errno) => return Err(fault::io_at("remove", &path.join(MARKER_FILE))(errno)),
         }
-        unlinkat(&self.parent, &self.name, AtFlags::REMOVEDIR).map_err(AgentError::io("remove", path))
+        unlinkat(&self.parent, &self.name, AtFlags::REMOVEDIR).map_err(fault::io_at("remove", path))
     }
 }
 
@@ -227,11 +226,11 @@ pub fn clear(root: &Path, grace: Duration) -> Result<()> {
     let parent = match rustix::fs::open(root, DIR_OPEN_FLAGS, Mode::empty()) {
         Ok(parent) => parent,
         Err(Errno::NOENT) => return Ok(()),
-        Err(errno) => return Err(AgentError::io("list", root)(errno)),
+        Err(errno) => return Err(fault::io_at("list", root)(errno)),
     };
     let fd_path = format!("/proc/self/fd/{}", parent.as_raw_fd());
-    for entry in fs::read_dir(fd_path).map_err(AgentError::io("list", root))? {
-        let name = entry.map_err(AgentError::io("list", root))?.file_name();
+    for entry in fs::read_dir(fd_path).map_err(fault::io_at("list", root))? {
+        let name = entry.map_err(fault::io_at("list", root))?.file_name();
         let path = root.join(&name);
         let Ok(dir) = openat(&parent, &name, DIR_OPEN_FLAGS | OFlags::NOFOLLOW, Mode::empty()) else {
             continue;
@@ -244,7 +243,7 @@ pub fn clear(root: &Path, grace: Duration) -> Result<()> {
         }) {
             continue;
         }
-        let parent = parent.try_clone().map_err(AgentError::io("open", root))?;
+        let parent = parent.try_clone().map_err(fault::io_at("open", root))?;
         let handle = DirHandle { parent, name, dir };
         let (status, lock) = DirStatus::inspect(&handle);
         match status.decide() {

@@ -13,18 +13,23 @@ const FILE_MAX: usize = 1 << 20;
 
 /// Reads a configuration file.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T> {
+    load_with(path, |text| toml::from_str(text))
+}
+
+/// Like [`load`], with a function that parses the text.
+pub fn load_with<T>(path: &Path, parser: impl Fn(&str) -> Result<T, toml::de::Error>) -> Result<T> {
     let text = durable::read_text(path, FILE_MAX)?;
-    parse(&text).map_err(|message| NetError::Invalid(format!("{}: {message}", path.display())))
+    parse(&text, parser).map_err(|message| NetError::Invalid(format!("{}: {message}", path.display())))
 }
 
 /// Parses TOML. The error message points out a typographic character or suggests a similar key, where possible.
-fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    let error = match toml::from_str(text) {
+fn parse<T>(text: &str, parser: impl Fn(&str) -> Result<T, toml::de::Error>) -> Result<T, String> {
+    let error = match parser(text) {
         Ok(settings) => return Ok(settings),
         Err(error) => error,
     };
     let fails_at = |text: &str| {
-        let error = toml::from_str::<T>(text).err()?;
+        let error = parser(text).err()?;
         let at = error.span().map_or(text.len(), |span| span.start);
         Some(text::line_at(text.as_bytes().get(..at).unwrap_or_default()))
     };
@@ -92,7 +97,12 @@ mod tests {
     #[test]
     fn errors_give_the_line_and_a_correction() {
         let good = "name = 'a'\r\nallow = [\"/srv\"]\r\n";
-        assert_eq!(parse::<Settings>(good).unwrap().allow, ["/srv"]);
+        assert_eq!(
+            parse::<Settings>(good, |text| toml::from_str(text))
+                .unwrap()
+                .allow,
+            ["/srv"]
+        );
         for (text, expected) in [
             (
                 "name = 'a'\nalow = []\n",
@@ -110,7 +120,7 @@ mod tests {
             ),
             ("name = 'a'\nallow = ['hidden'\n", &["line "]),
         ] {
-            let message = parse::<Settings>(text).unwrap_err();
+            let message = parse::<Settings>(text, |text| toml::from_str(text)).unwrap_err();
             assert!(
                 expected.iter().all(|expected| message.contains(expected)),
                 "{message}"

@@ -4,9 +4,8 @@ use super::{ca::Fingerprint, identity_file::validity};
 use crate::{
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity, Role},
-    status::Fault,
 };
-use holdfast_core::{Clock as _, ClusterId, SystemClock};
+use holdfast_core::{Clock as _, ClusterId, Fault, SystemClock};
 use parking_lot::Mutex;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, RootCertStore,

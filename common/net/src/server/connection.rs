@@ -11,7 +11,7 @@ use crate::{
     observability::trace,
     pki::validity,
     read_ahead::ReadAhead,
-    status::{from_status, to_status_with},
+    status::{from_status, to_status, to_status_with},
 };
 use axum::body::to_bytes;
 use holdfast_core::{ErrorKind, limits};
@@ -289,7 +289,7 @@ async fn dispatch(
             Some("the agent renews it automatically; see its log"),
         )),
         Some(identity) => match shared.authorizer.check(identity) {
-            Ok(()) => shared.authorizer.check_call(identity, path).err().map(Into::into),
+            Ok(()) => shared.authorizer.check_call(identity, path).err().map(to_status),
             Err(reason) => Some(to_status_with(
                 ErrorKind::Denied,
                 &format!("{}: {reason}", identity.actor()),

@@ -2,10 +2,10 @@
 
 use super::{Acceptor, PeerIdentity, ServerTls, Timing};
 use crate::{
-    client::MEMBER_PING_INTERVAL, error::Result, identity::Role, pki::verify::AllowAll, status::Fault,
+    client::MEMBER_PING_INTERVAL, error::Result, identity::Role, pki::verify::AllowAll, status::to_status,
 };
 use axum::Extension;
-use holdfast_core::limits;
+use holdfast_core::{Fault, limits};
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
@@ -23,9 +23,7 @@ pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, served_rou
             .fallback(async move |Extension(peer): Extension<PeerIdentity>| {
                 shutdown_after_answer.cancel();
                 let status = match peer.0 {
-                    Some(identity) if matches!(identity.role, Role::Admin | Role::User) => {
-                        Status::from(fault)
-                    }
+                    Some(identity) if matches!(identity.role, Role::Admin | Role::User) => to_status(fault),
                     _ => Status::unavailable("the controllers have no leader"),
                 };
                 status.into_http::<axum::body::Body>()

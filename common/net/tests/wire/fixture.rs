@@ -1,8 +1,8 @@
 //! Test fixture: a small PKI, and a server that returns each caller's identity.
 
-use holdfast_core::ClusterId;
+use holdfast_core::{ClusterId, Fault};
 use holdfast_net::{
-    Fault, Identity, Role,
+    Identity, Role,
     client::{ClientTls, ConnectOptions, Connection, connect},
     keys::TlsKey,
     pki::{IssuingCa, RootCa, TlsIdentity, verify::Authorizer},

@@ -1,10 +1,7 @@
 //! Describes an external command: its arguments, user and environment.
 
-use crate::{
-    error::command::CommandError,
-    scratch_processes::{MARK_VARIABLE, Mark},
-};
-use holdfast_core::{Accounts, ErrorKind};
+use crate::scratch_processes::{MARK_VARIABLE, Mark};
+use holdfast_core::{Accounts, ErrorKind, Fault, fault};
 use holdfast_process::{Network, RunAs};
 use rustix::thread::CapabilitySet;
 use serde::Deserialize;
@@ -116,7 +113,7 @@ pub struct Invocation {
 
 impl Invocation {
     /// Checks that the command could be started, without starting it.
-    pub fn check(&self) -> Result<(), CommandError> {
+    pub fn check(&self) -> Result<(), Fault> {
         let program = &self.line.program;
         let metadata = program.metadata();
         if !metadata.is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0) {
@@ -137,7 +134,7 @@ impl Invocation {
     }
 
     /// The user to switch to, if it differs from the user of this process.
-    pub fn user(&self) -> Result<Option<RunAs>, CommandError> {
+    pub fn user(&self) -> Result<Option<RunAs>, Fault> {
         let Some(name) = self
             .isolation
             .as_ref()
@@ -169,7 +166,7 @@ impl Invocation {
         Ok(Some(user))
     }
 
-    pub(super) fn command(&self) -> Result<Command, CommandError> {
+    pub(super) fn command(&self) -> Result<Command, Fault> {
         let user = self.user()?;
         let program: &Path = &self.line.program;
         let mut command = user.map_or_else(
@@ -205,7 +202,7 @@ impl Invocation {
         Ok(command)
     }
 
-    pub(super) fn cannot_start(&self, kind: ErrorKind, reason: impl fmt::Display) -> CommandError {
-        CommandError::new(kind, format!("cannot start {}: {reason}", self.label))
+    pub(super) fn cannot_start(&self, kind: ErrorKind, reason: impl fmt::Display) -> Fault {
+        fault::external(kind, format!("cannot start {}: {reason}", self.label))
     }
 }

@@ -4,8 +4,7 @@
 //! Public names and error texts call this output the command's *messages*.
 
 use super::Invocation;
-use crate::error::command::CommandError;
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, fault};
 use holdfast_net::durable;
 use holdfast_process::{ProcessGroup, Signal, spawn_group};
 use rustix::process::WaitIdStatus;
@@ -62,16 +61,12 @@ impl Process {
         input: Stdio,
         reads_output: bool,
         cancel: &Arc<AtomicBool>,
-    ) -> Result<Self, CommandError> {
+    ) -> Result<Self, Fault> {
         Self::spawn(invocation, input, reads_output, None, cancel)
     }
 
     /// Starts a command that writes its output directly to `log`, so that a daemon that it starts can keep writing.
-    pub fn start_logged(
-        invocation: &Invocation,
-        log: File,
-        cancel: &Arc<AtomicBool>,
-    ) -> Result<Self, CommandError> {
+    pub fn start_logged(invocation: &Invocation, log: File, cancel: &Arc<AtomicBool>) -> Result<Self, Fault> {
         let mut process = Self::spawn(invocation, Stdio::null(), false, Some(log), cancel)?;
         process.stderr_file = None;
         Ok(process)
@@ -83,7 +78,7 @@ impl Process {
         reads_output: bool,
         log: Option<File>,
         cancel: &Arc<AtomicBool>,
-    ) -> Result<Self, CommandError> {
+    ) -> Result<Self, Fault> {
         if cancel.load(Ordering::Relaxed) {
             return Err(invocation.cannot_start(ErrorKind::Interrupted, "the job was cancelled"));
         }
@@ -144,7 +139,7 @@ impl Process {
     }
 
     /// Reads standard output. It returns 0 only after the output has ended and the command has succeeded.
-    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, CommandError> {
+    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, Fault> {
         let mut exited_at = None;
         loop {
             self.check_cancel_and_timeout()?;
@@ -171,7 +166,7 @@ impl Process {
     }
 
     /// Waits for the command to succeed. Processes that it started in the background then keep running.
-    pub fn wait(mut self) -> Result<(), CommandError> {
+    pub fn wait(mut self) -> Result<(), Fault> {
         while self.read(&mut [0; 512])? > 0 {}
         self.has_succeeded = true;
         Ok(())
@@ -193,7 +188,7 @@ impl Process {
 
     /// An error that names the command and the file with its standard error.
     #[must_use]
-    pub fn error(&mut self, kind: ErrorKind, reason: &str) -> CommandError {
+    pub fn error(&mut self, kind: ErrorKind, reason: &str) -> Fault {
         self.drain_stderr();
         let mut message = format!("{} {reason}", self.label);
         if let Some(file) = &self.stderr_file
@@ -201,7 +196,7 @@ impl Process {
         {
             message += &format!("; its messages are in {} on that host", file.display());
         }
-        CommandError::new(kind, message)
+        fault::external(kind, message)
     }
 
     /// A note about a command that has succeeded, if it wrote to standard error.
@@ -211,11 +206,11 @@ impl Process {
         (!self.stderr_tail.is_empty()).then_some(note.message)
     }
 
-    fn io_error(&mut self, error: &io::Error) -> CommandError {
+    fn io_error(&mut self, error: &io::Error) -> Fault {
         self.error(ErrorKind::Io, &format!("cannot be monitored: {error}"))
     }
 
-    fn check_cancel_and_timeout(&mut self) -> Result<(), CommandError> {
+    fn check_cancel_and_timeout(&mut self) -> Result<(), Fault> {
         if self.cancel.load(Ordering::Relaxed) {
             return Err(self.error(ErrorKind::Interrupted, "was cancelled"));
         }
@@ -233,7 +228,7 @@ impl Process {
         }
     }
 
-    fn check_status(&mut self, status: &WaitIdStatus) -> Result<(), CommandError> {
+    fn check_status(&mut self, status: &WaitIdStatus) -> Result<(), Fault> {
         let (kind, reason) = match status.exit_status() {
             Some(0) => return Ok(()),
             Some(code) if SHELL_STATUSES.contains(&code) => {

@@ -1,11 +1,12 @@
 //! Finds mass deletions by comparing consecutive snapshots.
 
 use super::{
-    Damage, Event, EventId, EventKind, Findings,
+    Damage, Event, EventKind, Findings,
     findings::{OVERDUE, as_omission, finished_at},
 };
 use crate::{Difference, Result, Snapshot, compare, names, shown};
 use holdfast_core::exact_time;
+use holdfast_job::event::EventId;
 use holdfast_repo::{EntryKind, Timestamp};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};

@@ -1,11 +1,9 @@
 //! The parameters and the results of a search for events.
 
-use super::{
-    EventId,
-    listing::{Entry, Filter, Listing},
-};
+use super::listing::{Entry, Filter, Listing};
 use crate::{RestoreError, Result, Snapshot};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, exact_time};
+use holdfast_job::event::EventId;
 use serde::Serialize;
 use std::{collections::BTreeMap, ops::Range, time::Instant};
 
@@ -132,7 +130,7 @@ impl Damage {
             self.kind,
             DropTable | Truncate | Delete | Update | DeleteFew | UpdateFew | Insert
         );
-        holdfast_dump::table::split_database(&self.name)
+        holdfast_job::event::split_database(&self.name)
             .filter(|_| is_table && !self.name.contains(['\\', '(']))
     }
 }

@@ -1,18 +1,14 @@
 //! Lists the incidents in WAL, and marks those that are runs of a job or were undone.
 
 use super::{
-    Damage, Event, EventId, EventKind, Query,
+    Damage, Event, EventKind, Query,
     findings::EVENTS_MAX,
     recurring::{Job, find_jobs},
     undos::Undos,
 };
-use crate::shown;
 use holdfast_core::UnixMillis;
-use holdfast_postgres::{DamageKind, Summary, TimelineHistory};
+use holdfast_job::event::EventId;
 use std::collections::BTreeMap;
-
-/// Maximum number of changes that are kept of one incident.
-const CHANGES_MAX: usize = 1000;
 
 /// Narrows or widens a search in WAL.
 #[derive(Debug, Clone, Default)]
@@ -71,63 +67,21 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Adds a result of the scan, unless the filter excludes it. Returns it as an event if it is one transaction.
-    pub fn add(&mut self, summary: Summary, history: &TimelineHistory) -> Option<Event> {
-        let is_selected = |table: &String| {
-            summary
-                .damage
-                .iter()
-                .chain(&summary.lesser)
-                .any(|change| is_of_table(change, table))
-        };
-        if !self.filter.table.as_ref().is_none_or(is_selected) {
-            return None;
-        }
-        let (lsn, xid) = (summary.stop.lsn, summary.xid);
-        let timeline = history.timeline_at(lsn);
-        let detail = match xid {
-            0 => format!("interrupted command at {lsn} on timeline {timeline}"),
-            _ => format!("transaction {xid} at {lsn} on timeline {timeline}"),
-        };
-        let (id, is_destructive) = (
-            EventId::Postgres(timeline, summary.stop),
-            !summary.damage.is_empty(),
-        );
-        let (mut damage, mut lesser) = (describe(summary.damage, true), describe(summary.lesser, false));
-        if !is_destructive {
-            damage = std::mem::take(&mut lesser);
-        }
-        let event =
-            (summary.transactions == 1).then(|| Event::new(id, summary.at, damage.clone(), detail.clone()));
-        let count = damage.len() + lesser.len();
-        damage.truncate(CHANGES_MAX);
-        lesser.truncate(CHANGES_MAX - damage.len());
-        let entry = Entry {
-            transactions: summary.transactions,
-            ended_at: summary.ended_at,
-            is_destructive,
-            lesser,
-            ..Entry::of(Event {
-                id,
-                at: summary.at,
-                damage,
-                damage_omitted: count.saturating_sub(CHANGES_MAX),
-                detail,
-            })
-        };
-        if event.is_some() {
-            let incident = EventId::Postgres(history.timeline_at(summary.incident.lsn), summary.incident);
-            self.singles.entry((summary.at, id)).or_insert((entry, incident));
-        } else {
-            self.groups.entry(id).or_insert(entry);
-        }
+    /// Adds one transaction, with the ID of the incident to which it belongs.
+    pub fn add_transaction(&mut self, entry: Entry, incident: EventId) {
+        let key = (entry.event.at, entry.event.id);
+        self.singles.entry(key).or_insert((entry, incident));
         if self.singles.len() > EVENTS_MAX {
             self.singles.pop_first();
         }
+    }
+
+    /// Adds an incident of several transactions.
+    pub fn add_incident(&mut self, entry: Entry) {
+        self.groups.entry(entry.event.id).or_insert(entry);
         if self.groups.len() > EVENTS_MAX {
             self.groups.pop_first();
         }
-        event
     }
 
     pub fn add_undos(&mut self, undos: Vec<(String, UnixMillis)>) {
@@ -214,45 +168,4 @@ fn signature(entry: &Entry) -> Vec<(&'static str, String)> {
         .collect();
     parts.sort_unstable();
     parts
-}
-
-/// Whether a change is that of a table or of one of its columns. Quotes are ignored, because a shell removes them.
-fn is_of_table(change: &holdfast_postgres::Damage, table: &str) -> bool {
-    let name = shown(&change.name);
-    let mut is_quoted = false;
-    let parts = name.split(|letter: char| {
-        is_quoted ^= letter == '"';
-        letter == '.' && !is_quoted
-    });
-    let parts: Vec<_> = parts.take(3).collect();
-    let wanted = table.replace('"', "");
-    parts.len() > 1
-        && (0..parts.len()).any(|first| {
-            parts[first..]
-                .join(".")
-                .replace('"', "")
-                .eq_ignore_ascii_case(&wanted)
-        })
-}
-
-fn describe(changes: Vec<holdfast_postgres::Damage>, is_damage: bool) -> Vec<Damage> {
-    let describe = |change: holdfast_postgres::Damage| Damage {
-        kind: match change.kind {
-            DamageKind::DropDatabase => EventKind::DropDatabase,
-            DamageKind::DropTable => EventKind::DropTable,
-            DamageKind::Truncate => EventKind::Truncate,
-            DamageKind::Delete if is_damage => EventKind::Delete,
-            DamageKind::Delete => EventKind::DeleteFew,
-            DamageKind::Update if is_damage => EventKind::Update,
-            DamageKind::Update => EventKind::UpdateFew,
-            DamageKind::DropColumn => EventKind::DropColumn,
-            DamageKind::ChangeType => EventKind::ChangeType,
-            DamageKind::Insert => EventKind::Insert,
-            DamageKind::SchemaChange => EventKind::SchemaChange,
-        },
-        name: shown(&change.name),
-        count: change.rows,
-        bytes: change.bytes,
-    };
-    changes.into_iter().map(describe).collect()
 }

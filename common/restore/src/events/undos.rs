@@ -7,9 +7,8 @@
 //! | `pg-!TABLE` | A table that was skipped |
 //! | `pg-=A,B,…` | The commits at the hexadecimal positions A, A + B, and so on |
 
-use super::EventId;
 use holdfast_core::UnixMillis;
-use holdfast_postgres::Lsn;
+use holdfast_job::{event::EventId, wal::Lsn};
 use std::collections::BTreeMap;
 
 const SKIPPED_PREFIX: &str = "pg-!";

@@ -224,8 +224,7 @@ impl Dir {
         match created {
             Ok(()) => {}
             // An otherwise empty target may have `lost+found`, and so may the snapshot.
-            Err(Errno::EXIST)
-                if self.target.may_replace || name[..] == *holdfast_postgres::LOST_AND_FOUND => {}
+            Err(Errno::EXIST) if self.target.may_replace || name[..] == *holdfast_fs::LOST_AND_FOUND => {}
             Err(errno) => return Err(self.entry_error("create", name, errno)),
         }
         let handle = open_dir(self.fd(), name).map_err(|errno| self.entry_error("enter", name, errno))?;

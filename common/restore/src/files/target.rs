@@ -17,7 +17,7 @@ use crate::{
     target_dir,
 };
 use holdfast_core::{ErrorKind, SnapshotId};
-use holdfast_postgres::LOST_AND_FOUND;
+use holdfast_fs::LOST_AND_FOUND;
 use parking_lot::Mutex;
 use rustix::{
     fs::{self, FileType, Mode, OFlags},

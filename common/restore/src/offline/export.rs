@@ -6,9 +6,6 @@
 //! interrupted export therefore never shows an incomplete snapshot, and is itself reported as incomplete.
 
 mod blobs;
-mod selection;
-
-pub use selection::{JournalSelection, ListedFile, ReplayStart};
 
 use super::{
     LoadedPages,

@@ -4,7 +4,7 @@ use super::{LoadedPages, OfflineRepository, search};
 use crate::{
     ChunkReader, Journal, JournalFile, RestoreError, Result, StoreSource, StreamReader, StreamTail, TailState,
 };
-use holdfast_postgres::Generation;
+use holdfast_core::Generation;
 use holdfast_repo::{
     Root,
     tail::{TAIL_DIR, TailId},

@@ -4,7 +4,6 @@
 //! A *range entry* is a file that holds a range of a stream. Range entries are kept apart from the archived files.
 
 mod grpc_roots;
-mod wal;
 
 pub use grpc_roots::GrpcJournalRoots;
 
@@ -14,7 +13,7 @@ use crate::{
 use async_trait::async_trait;
 use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis, is_range_entry};
 use holdfast_repo::{Root, VaultKeys};
-use std::{collections::BTreeMap, io::Write, sync::Arc};
+use std::{any::Any, collections::BTreeMap, io::Write, sync::Arc};
 
 /// Maximum number of cached pages. Files are read in name order, and therefore mostly page by page.
 const CACHED_PAGES_MAX: usize = 64;
@@ -31,6 +30,21 @@ pub fn journal_content(keys: &VaultKeys, len: u64, ids: &[ChunkId]) -> [u8; 32] 
 pub trait JournalRoots: Send + Sync {
     /// Returns the root of a page.
     async fn root(&self, page: SnapshotId) -> Result<Root>;
+}
+
+/// Files that a kind assembles from the streams of a journal. They take precedence over stored files of the same name.
+pub trait DerivedFiles: Any + Send + Sync {
+    /// The time of the last record in a file; `None` if it is not one of these files.
+    fn written_at(&self, name: &str) -> Option<UnixMillis>;
+
+    /// Writes the content of one of these files to `out`. Blocks the thread.
+    fn write(
+        &self,
+        journal: &Journal,
+        opener: &mut BlobOpener,
+        name: &str,
+        out: &mut dyn Write,
+    ) -> Result<u64>;
 }
 
 /// A file of a journal.
@@ -50,8 +64,7 @@ pub struct Journal {
     source: SourceRef,
     files: Arc<BTreeMap<String, JournalFile>>,
     range_entries: Arc<BTreeMap<String, JournalFile>>,
-    /// Virtual segment files that are backed by streamed WAL.
-    streamed: Arc<wal::StreamedFiles>,
+    derived: Option<Arc<dyn DerivedFiles>>,
     tail: Arc<StreamTail>,
     expired: Option<ExpiredRanges>,
     roots: Arc<dyn JournalRoots>,
@@ -78,7 +91,7 @@ impl Journal {
             source,
             files: Arc::new(files),
             range_entries: Arc::new(range_entries),
-            streamed: Arc::default(),
+            derived: None,
             tail: Arc::default(),
             expired: None,
             roots,
@@ -93,6 +106,27 @@ impl Journal {
     pub fn with_tail(mut self, tail: Arc<StreamTail>, expired: Option<ExpiredRanges>) -> Self {
         (self.tail, self.expired) = (tail, expired);
         self
+    }
+
+    /// Adds derived files. `files` is the listing that includes them.
+    #[must_use]
+    pub fn with_derived(self, files: BTreeMap<String, JournalFile>, derived: impl DerivedFiles) -> Self {
+        Self {
+            files: Arc::new(files),
+            derived: Some(Arc::new(derived)),
+            ..self
+        }
+    }
+
+    /// The argument of [`Self::with_derived`], if it has this type.
+    pub fn derived<T: DerivedFiles>(&self) -> Option<&T> {
+        (self.derived.as_deref()? as &dyn Any).downcast_ref()
+    }
+
+    fn deriving(&self, name: &str) -> Option<&dyn DerivedFiles> {
+        self.derived
+            .as_deref()
+            .filter(|derived| derived.written_at(name).is_some())
     }
 
     /// A reader for the journal's streams. Creating one sorts the range entries and frames, so keep it for several
@@ -137,17 +171,22 @@ impl Journal {
 
     /// Writes the content of a file to `out`. Blocks the thread.
     pub fn write(&self, opener: &mut BlobOpener, name: &str, out: &mut dyn Write) -> Result<u64> {
-        if let Some(file) = self.streamed_file(name) {
-            return self.write_streamed(opener, file, out);
+        match self.deriving(name) {
+            Some(derived) => derived.write(self, opener, name, out),
+            None => self.write_stored(opener, name, out),
         }
+    }
+
+    /// Like [`Self::write`], but ignores derived files.
+    pub fn write_stored(&self, opener: &mut BlobOpener, name: &str, out: &mut dyn Write) -> Result<u64> {
         let page = self.page(name)?;
         page.write_file(opener, format!("/{name}").as_bytes(), out)
     }
 
     /// An upper bound on the time at which the server last wrote to a file. Blocks the thread.
     pub fn written_at(&self, name: &str) -> Result<Option<UnixMillis>> {
-        if let Some(file) = self.streamed_file(name) {
-            return Ok(Some(file.streamed.complete_at));
+        if let Some(derived) = self.deriving(name) {
+            return Ok(derived.written_at(name));
         }
         let times = self.file_times(name)?;
         Ok(times.map(|(modified_at, kept_at)| modified_at.min(kept_at)))
@@ -172,8 +211,8 @@ impl Journal {
     /// Fails unless the page that lists a file can be decrypted, and the file's chunks are stored. Only a streamed file is
     /// read. Blocks the thread.
     pub fn check_stored(&self, opener: &mut BlobOpener, name: &str) -> Result<()> {
-        if let Some(file) = self.streamed_file(name) {
-            return self.write_streamed(opener, file, &mut std::io::sink()).map(drop);
+        if self.deriving(name).is_some() {
+            return self.write(opener, name, &mut std::io::sink()).map(drop);
         }
         self.page(name)?.check_file(opener, format!("/{name}").as_bytes())
     }

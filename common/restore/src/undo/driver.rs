@@ -1,10 +1,9 @@
 //! What a source kind implements to undo events in a running server, and what its caller supplies.
 
-use super::order::{Order, Report};
 use crate::{Journal, RestoreOptions, Snapshot, StreamReader};
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, SourceRef, StreamPosition, shell};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault, SourceRef, StreamPosition, shell};
+use holdfast_job::undo::{Order, Report};
 use std::path::{Path, PathBuf};
 
 /// The undos of a source kind.

@@ -3,7 +3,8 @@
 pub(crate) mod failure;
 
 use crate::error::failure::Failure;
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{ErrorKind, HasKind, fault::Origin};
+use holdfast_restore::RestoreError;
 use std::io;
 
 /// Result with [`DumpError`].
@@ -291,7 +292,17 @@ fn error_text(line: &str) -> Option<String> {
     Some(text.split(": \"").next()?.chars().take(LINE_LEN_MAX).collect())
 }
 
+impl From<DumpError> for RestoreError {
+    fn from(error: DumpError) -> Self {
+        Self::Fault(error.into())
+    }
+}
+
 impl HasKind for DumpError {
+    fn origin(&self) -> Origin {
+        Origin::External
+    }
+
     fn kind(&self) -> ErrorKind {
         self.kind
     }

@@ -12,7 +12,7 @@ mod transaction;
 pub use compare::Comparison;
 pub use description::Table;
 pub use merge::Triggers;
-pub use name::{refuse_folded_name, split_database};
+pub use name::refuse_folded_name;
 
 use crate::{
     Client, DumpError, Result,

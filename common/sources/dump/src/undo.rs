@@ -10,11 +10,9 @@ mod catalog;
 mod live;
 mod marker;
 mod merge;
-mod outcome;
 mod read;
 mod schema;
 
 pub use capture::{Capture, Options};
 pub use live::{Changes, Choices, Run};
-pub use outcome::{EXAMPLES_MAX, Item, Outcome};
 pub use read::{Blocks, Places};

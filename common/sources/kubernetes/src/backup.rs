@@ -4,7 +4,7 @@
 //! be read, and makes the snapshot partial.
 
 use crate::{
-    Client, ClusterResources, KubeError, Result, Settings,
+    Client, ClusterResources, Settings,
     claims::Records,
     client::{self, RESPONSE_MAX},
     discovery::{self, Discovery, Resource},
@@ -15,7 +15,7 @@ use crate::{
     settings::{matches, matches_any},
     yaml,
 };
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::{ErrorKind, Fault, Result, escape, fault};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -170,18 +170,18 @@ impl<'r> Reader<'r> {
                 claims,
             };
             let content = serde_json::to_vec_pretty(&manifest);
-            let content = content.map_err(|error| KubeError::new(ErrorKind::Internal, error.to_string()))?;
+            let content = content.map_err(|error| fault::external(ErrorKind::Internal, error.to_string()))?;
             sink.add(MANIFEST.into(), content, self.newest_modified)?;
         }
         Ok(self.summary)
     }
 
-    fn nothing_read(&self) -> KubeError {
+    fn nothing_read(&self) -> Fault {
         match self.summary.gaps.first() {
-            Some(Gap { subject, reason }) => KubeError::invalid(format!(
+            Some(Gap { subject, reason }) => fault::invalid(format!(
                 "nothing could be backed up; check the permissions and the source's filters: {subject}: {reason}"
             )),
-            None => KubeError::new(ErrorKind::NotFound, "the source's filters select no object"),
+            None => fault::external(ErrorKind::NotFound, "the source's filters select no object"),
         }
     }
 
@@ -354,7 +354,7 @@ impl<'r> Reader<'r> {
         if self.object_count == OBJECTS_MAX {
             let message =
                 format!("the source selects more than {OBJECTS_MAX} objects; split it by namespace");
-            return Err(KubeError::new(ErrorKind::TooLarge, message).into());
+            return Err(fault::external(ErrorKind::TooLarge, message).into());
         }
         self.track_related(&id, &object);
         self.track_references(&id, &object);

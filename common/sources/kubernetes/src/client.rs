@@ -4,11 +4,11 @@
 mod connection;
 
 use crate::{
-    ClusterConfig, KubeError, Result,
+    ClusterConfig,
     error::{Failure, Outcome, Refusal},
     object::{Identity, encode, text},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use serde_json::{Value, json};
 use std::{
     io::Write,
@@ -79,7 +79,7 @@ use connection::open;
 
 #[cfg(not(feature = "client"))]
 fn open(_: &ClusterConfig, _: Arc<AtomicBool>) -> Result<Box<dyn Transport>> {
-    Err(KubeError::unsupported(
+    Err(fault::unsupported(
         "this program was built without Kubernetes support; use a build with the cargo feature `kubernetes`",
     ))
 }
@@ -197,7 +197,7 @@ impl Client {
             input,
         )?;
         match exit.code {
-            0 => Err(KubeError::new(
+            0 => Err(fault::external(
                 ErrorKind::Io,
                 "the API server lost its connection to the node before the command ended",
             )),
@@ -236,20 +236,20 @@ impl Client {
                 Ok((401, _)) => {
                     let message =
                         "the Kubernetes API server rejected the credentials; check whether they have expired";
-                    return Err(KubeError::new(ErrorKind::Denied, message).into());
+                    return Err(fault::external(ErrorKind::Denied, message).into());
                 }
                 Ok((429, _)) if attempt < THROTTLED_ATTEMPTS_MAX => {}
                 Ok((502..=504, _)) if attempt < ATTEMPTS_MAX => {}
                 Ok((500, _)) if method == "GET" && attempt < ATTEMPTS_MAX => {}
                 Ok((code, body)) => return Err(Failure::Refused(Refusal::of(code, &body))),
-                Err(error) if error.kind() == ErrorKind::TooLarge => {
+                Err(error) if error.kind == ErrorKind::TooLarge => {
                     return Err(Failure::Refused(Refusal {
                         code: 413,
                         summary: error.to_string(),
                         ..Refusal::default()
                     }));
                 }
-                Err(error) if error.kind() == ErrorKind::Unavailable && attempt < ATTEMPTS_MAX => {}
+                Err(error) if error.kind == ErrorKind::Unavailable && attempt < ATTEMPTS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
             self.pause(RETRY_PAUSE * (1 << (attempt - 1)))?;
@@ -265,7 +265,7 @@ impl Client {
                 None => return Ok(()),
             }
         }
-        Err(KubeError::cancelled())
+        Err(fault::cancelled())
     }
 }
 

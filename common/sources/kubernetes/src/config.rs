@@ -1,7 +1,6 @@
 //! A `[kubernetes.NAME]` section of `agent.toml`: how to reach one cluster.
 
-use crate::{KubeError, Result};
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -44,9 +43,9 @@ impl ClusterConfig {
         self.claims.as_ref().map_or(Ok(()), NodeConfig::check)?;
         match (&self.kubeconfig, self.in_cluster, &self.context) {
             (Some(path), false, _) if path.is_absolute() => Ok(()),
-            (Some(_), false, _) => Err(KubeError::invalid("`kubeconfig` is not an absolute path")),
+            (Some(_), false, _) => Err(fault::invalid("`kubeconfig` is not an absolute path")),
             (None, true, None) => Ok(()),
-            _ => Err(KubeError::invalid(
+            _ => Err(fault::invalid(
                 "set either `kubeconfig`, optionally with `context`, or `in_cluster = true`",
             )),
         }
@@ -94,7 +93,7 @@ impl NodeConfig {
             .iter()
             .chain([&self.host_root, &self.kubelet_dir]);
         if let Some(path) = paths.find(|path| !path.is_absolute()) {
-            return Err(KubeError::invalid(format!("{path:?} is not an absolute path")));
+            return Err(fault::invalid(format!("{path:?} is not an absolute path")));
         }
         self.hook_timeout().and(self.backup_timeout()).map(drop)
     }
@@ -102,7 +101,7 @@ impl NodeConfig {
     /// The name of the agent's node.
     pub fn node(&self) -> Result<String> {
         (self.node.clone().or_else(|| std::env::var("HOLDFAST_NODE").ok())).ok_or_else(|| {
-            KubeError::invalid("set `node` in the `claims` section of agent.toml to the name of this node")
+            fault::invalid("set `node` in the `claims` section of agent.toml to the name of this node")
         })
     }
 
@@ -127,7 +126,7 @@ fn parse_timeout(text: &str) -> Result<Duration> {
         .filter(|duration| duration.is_positive() && duration.as_hours() <= 7 * 24)
         .map(jiff::SignedDuration::unsigned_abs)
         .ok_or_else(|| {
-            KubeError::invalid(format!(
+            fault::invalid(format!(
                 "{text:?} is not a valid timeout; use a value from 1s to 168h"
             ))
         })

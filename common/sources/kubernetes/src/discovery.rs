@@ -3,10 +3,11 @@
 //! Each API version is requested separately, because aggregated discovery answers from a cache if an API is down.
 
 use crate::{
-    Client, Result,
+    Client,
     error::{Failure, Outcome},
     object::{items, text, version_url},
 };
+use holdfast_core::Result;
 use std::collections::BTreeMap;
 
 pub(crate) struct Resource {

@@ -1,11 +1,8 @@
 //! Errors. Their text reaches the controllers, so it contains no field values, addresses or credentials.
 
-use holdfast_core::{ErrorKind, escape};
-pub use holdfast_kubernetes_spec::KubeError;
+use holdfast_core::{ErrorKind, escape, fault};
+use holdfast_core::{Fault, Result};
 use serde_json::Value;
-
-/// Result with [`KubeError`].
-pub type Result<T, E = KubeError> = std::result::Result<T, E>;
 
 /// The result of a request whose refusal concerns only one object or list.
 pub(crate) type Outcome<T> = Result<T, Failure>;
@@ -21,7 +18,7 @@ pub(crate) enum Failure {
     /// Only this request failed; others may still succeed.
     Refused(Refusal),
     /// The whole operation must stop.
-    Fatal(KubeError),
+    Fatal(Fault),
 }
 
 impl Failure {
@@ -33,10 +30,10 @@ impl Failure {
     }
 
     /// The error for a request without which the operation cannot continue.
-    pub(crate) fn into_error(self, action: &str) -> KubeError {
+    pub(crate) fn into_error(self, action: &str) -> Fault {
         match self {
             Self::Fatal(error) => error,
-            Self::Refused(refusal) => KubeError::new(
+            Self::Refused(refusal) => fault::external(
                 match refusal.code {
                     403 => ErrorKind::Denied,
                     _ => ErrorKind::Unavailable,
@@ -47,8 +44,8 @@ impl Failure {
     }
 }
 
-impl From<KubeError> for Failure {
-    fn from(error: KubeError) -> Self {
+impl From<Fault> for Failure {
+    fn from(error: Fault) -> Self {
         Self::Fatal(error)
     }
 }

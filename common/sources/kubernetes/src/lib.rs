@@ -18,5 +18,4 @@ pub use client::Client;
 pub use config::ClusterConfig;
 use holdfast_kubernetes_spec as settings;
 
-pub use error::{KubeError, Result};
 pub use holdfast_kubernetes_spec::{ClusterResources, KIND, Settings};

@@ -18,7 +18,6 @@ pub use pages::{ChangedPages, PAGES_PER_MASK, RelationId};
 
 use crate::{
     events::record::{Body, FileId, Reader},
-    lsn::Lsn,
     segment::Segment,
     version::PgVersion,
     wal::{
@@ -27,6 +26,7 @@ use crate::{
         records::{PARAMETER_CHANGE, Record, RecordKind, Records, SWITCH, TRANSACTIONS},
     },
 };
+use holdfast_job::wal::Lsn;
 
 /// The number of bytes that are kept of a record. It exceeds the largest possible size of its block references.
 const CAPTURE_LEN: usize = 4 << 20;

@@ -8,10 +8,10 @@
 use crate::{
     error::{PgError, malformed},
     fields::Fields,
-    lsn::{Lsn, SystemId, TimelineId},
     segment::SegmentSize,
     version::PgVersion,
 };
+use holdfast_job::wal::{Lsn, SystemId, TimelineId};
 use std::fmt;
 
 /// Length of the file in bytes, in every version.

@@ -1,6 +1,7 @@
 //! Errors for invalid PostgreSQL files, names, WAL positions and recovery settings.
 
 use holdfast_core::{ErrorKind, HasKind};
+use holdfast_job::wal::InvalidText;
 
 /// Maximum number of characters of rejected input to quote in an error.
 const QUOTED_MAX: usize = 80;
@@ -90,6 +91,12 @@ pub enum PgError {
         /// The reason, and how to correct the setting.
         why: &'static str,
     },
+}
+
+impl From<InvalidText> for PgError {
+    fn from(error: InvalidText) -> Self {
+        invalid_text(error.what, &error.text, error.advice)
+    }
 }
 
 impl HasKind for PgError {

@@ -18,7 +18,6 @@ mod data_dir;
 mod error;
 mod events;
 mod fields;
-mod lsn;
 mod parse;
 pub mod quote;
 mod replay;
@@ -58,12 +57,11 @@ pub use data_dir::{
 };
 pub use error::PgError;
 pub use events::{
-    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Incident, LeftOut, Mark,
-    MarkScan, Operation, ScanEnd, Selected, Selection, Stamp, Step, Summary, Unresolved, Versions,
-    is_mass_change,
+    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Incident, LeftOut,
+    MarkScan, ScanEnd, Selected, Selection, Stamp, Step, Summary, Unresolved, Versions, is_mass_change,
 };
 pub use holdfast_core::Generation;
-pub use lsn::{Lsn, SystemId, TimelineId};
+pub use holdfast_job::wal::{Lsn, SystemId, TimelineId};
 pub use quote::setting as quote_setting;
 pub use replay::{
     last_part::{LastPart, partial_end},

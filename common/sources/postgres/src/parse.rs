@@ -1,20 +1,4 @@
-//! Parses the text forms of numbers, WAL positions, timeline IDs and system identifiers.
-
-use crate::{
-    error::{PgError, invalid_text},
-    lsn::{Lsn, SystemId, TimelineId},
-};
-use std::str::FromStr;
-
-impl FromStr for Lsn {
-    type Err = PgError;
-    fn from_str(text: &str) -> Result<Self, PgError> {
-        let bad = || invalid_text("a WAL position", text, "use the form 16/B374D848");
-        let (high, low) = text.split_once('/').ok_or_else(bad)?;
-        let half = |digits: &str| hex_u32(digits.as_bytes(), 1).map(u64::from).ok_or_else(bad);
-        Ok(Self((half(high)? << 32) | half(low)?))
-    }
-}
+//! Parses numbers as PostgreSQL writes them.
 
 /// Parses `len_min` to 8 hexadecimal digits. Rejects signs, spaces and `0x`.
 pub(crate) fn hex_u32(digits: &[u8], len_min: usize) -> Option<u32> {
@@ -38,22 +22,4 @@ pub(crate) fn decimal_u64(digits: &[u8]) -> Option<u64> {
 /// Like [`decimal_u64`], for 32-bit numbers.
 pub(crate) fn decimal_u32(digits: &[u8]) -> Option<u32> {
     decimal_u64(digits).and_then(|number| u32::try_from(number).ok())
-}
-
-impl FromStr for SystemId {
-    type Err = PgError;
-    fn from_str(text: &str) -> Result<Self, PgError> {
-        decimal_u64(text.as_bytes())
-            .map(Self)
-            .ok_or_else(|| invalid_text("a system identifier", text, "use decimal digits"))
-    }
-}
-
-impl FromStr for TimelineId {
-    type Err = PgError;
-    fn from_str(text: &str) -> Result<Self, PgError> {
-        decimal_u32(text.as_bytes())
-            .and_then(Self::new)
-            .ok_or_else(|| invalid_text("a timeline", text, "use a decimal number of at least 1"))
-    }
 }

@@ -6,9 +6,9 @@
 
 use crate::{
     error::{PgError, invalid_text},
-    lsn::{Lsn, TimelineId},
     parse::{decimal_u64, hex_u32},
 };
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::{fmt, iter::FusedIterator};
 
 /// Length of a segment name.

@@ -10,6 +10,7 @@ pub mod cluster;
 mod config;
 mod connection;
 mod databases;
+mod error;
 pub mod flushes;
 pub mod guard;
 pub mod history;
@@ -31,10 +32,8 @@ mod version;
 
 pub use config::{Address, InstanceConfig};
 pub use connection::{Client, Connection};
-pub use holdfast_redis_spec::{
-    KIND, Method, ReadFrom, Settings,
-    error::{RedisError, Result},
-};
+pub use error::{RedisError, Result};
+pub use holdfast_redis_spec::{KIND, Method, ReadFrom, Settings};
 pub use info::Info;
 pub use redis::cmd;
 pub use version::{Product, ServerVersion};

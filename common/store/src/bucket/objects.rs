@@ -19,7 +19,7 @@ use super::{
     request::Request,
 };
 use crate::StoreError;
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{ErrorKind, HasKind, fault::Origin};
 use parking_lot::Mutex;
 use reqwest::Method;
 use std::{
@@ -61,6 +61,10 @@ impl ObjectError {
 }
 
 impl HasKind for ObjectError {
+    fn origin(&self) -> Origin {
+        Origin::External
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Vanished => ErrorKind::NotFound,

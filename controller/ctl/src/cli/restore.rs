@@ -4,7 +4,7 @@ use super::{GitArgs, OutputArgs, ServerArgs};
 use clap::{Args, ValueEnum};
 use holdfast_core::Name;
 use holdfast_driver_postgres::restore::TimelineId;
-use holdfast_restore::events::EventId;
+use holdfast_job::event::EventId;
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},

@@ -2,7 +2,7 @@
 
 use super::{OutputArgs, duration};
 use holdfast_core::{Name, SourceRef};
-use holdfast_restore::events::EventId;
+use holdfast_job::event::EventId;
 use std::{
     path::PathBuf,
     sync::{Arc, atomic::AtomicBool},

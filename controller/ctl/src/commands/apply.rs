@@ -14,12 +14,16 @@ use crate::{
     cli::{DeleteKind, FileArgs, settings::ChangeArgs},
     cluster::{Cluster, Control, request_id, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
-    error::{Result, fault, findings, lift_display, unsupported},
     output::{self, Format, List},
     rows::{PolicyRow, SourceRow},
 };
 use change_set::{Applied, Change, Outcome};
-use holdfast_core::{ErrorKind, Name, SourceRef, escape, message};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SourceRef, escape,
+    fault::{findings, invalid, unsupported},
+    message,
+};
+use holdfast_net::status::from_status;
 use holdfast_policy::Policy;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -151,7 +155,7 @@ async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()
                 "policy {}: run_after: source {predecessor} does not exist",
                 policy.name
             );
-            return Err(fault(ErrorKind::Invalid, text)
+            return Err(Fault::new(ErrorKind::Invalid, text)
                 .with_hint("correct the name, or apply that source first or in the same file"));
         }
     }
@@ -169,7 +173,7 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
             let request = v1::PutPolicyRequest {
                 request_id: request_id(),
                 name: policy.name.to_string(),
-                document: policy.to_json().map_err(lift_display)?,
+                document: policy.to_json().map_err(invalid)?,
             };
             let response = cluster.call(Control::put_policy, &request).await?;
             (response.created, response.changed)
@@ -300,7 +304,7 @@ fn json(document: &Document) -> Result<serde_json::Value> {
         Document::Group(group) => serde_json::to_value(group),
         Document::Store(store) => serde_json::to_value(store),
     }
-    .map_err(lift_display)
+    .map_err(invalid)
 }
 
 /// The result of `delete`. Exactly one of the resource names is set.
@@ -331,14 +335,15 @@ pub(crate) async fn delete(
     format: Format,
 ) -> Result<()> {
     if keep_until.is_some() && !matches!(kind, DeleteKind::Agent) {
-        return Err(fault(
+        return Err(Fault::new(
             ErrorKind::Invalid,
             "--keep-until applies only to `delete agent`",
         ));
     }
     // Remains 0 unless the controller reports until when it retains the data.
     let mut kept_until = 0;
-    let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
+    let invalid =
+        |error: holdfast_core::NameError| Fault::new(ErrorKind::Invalid, format!("{name}: {error}"));
     let mut deleted = Deleted {
         outcome: "deleted",
         ..Deleted::default()
@@ -433,7 +438,8 @@ pub(crate) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
     let response = cluster
         .control()
         .list_policies(v1::ListPoliciesRequest {})
-        .await?;
+        .await
+        .map_err(from_status)?;
     let policies = response.into_inner().policies.into_iter();
     policies.map(PolicyRow::try_from).collect()
 }

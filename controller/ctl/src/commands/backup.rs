@@ -11,10 +11,10 @@ pub(crate) mod snapshot;
 
 use crate::{
     cluster::{Cluster, Control, job_id, request_id, wire_source},
-    error::Result,
     output::Format,
 };
-use holdfast_core::{ErrorKind, JobId, Name, SourceRef, message};
+use holdfast_core::{ErrorKind, JobId, Name, Result, SourceRef, message};
+use holdfast_net::status::from_status;
 use holdfast_proto::{job_state, v1};
 
 /// The source to back up, and the agent to use if one was specified.
@@ -29,7 +29,13 @@ async fn running_scheduled_backup(cluster: &Cluster, source: &SourceRef) -> Resu
         after: String::new(),
         limit: 0,
     };
-    let jobs = cluster.control().list_jobs(request).await?.into_inner().jobs;
+    let jobs = cluster
+        .control()
+        .list_jobs(request)
+        .await
+        .map_err(from_status)?
+        .into_inner()
+        .jobs;
     let is_scheduled_backup = |job: &v1::Job| {
         job.state == job_state::RUNNING
             && (job.requested_by.starts_with("policy/")

@@ -10,9 +10,9 @@ use super::data;
 use crate::{
     address::Address,
     cluster::Cluster,
-    error::{Result, lift, lift_display},
     output::{self, Format, columns},
 };
+use holdfast_core::{Fault, Result, fault::invalid};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
 use holdfast_restore::{BlobOpener, RestoreError, TreeEntry, shown};
 use serde::Serialize;
@@ -152,10 +152,10 @@ pub(crate) async fn ls(
         reader.blocking(list).await
     };
     if let Err(error) = listed {
-        let _ = failures.send(Err(lift(error)));
+        let _ = failures.send(Err(Fault::from(error)));
     }
     drop(failures);
-    printing.await.map_err(lift_display)?
+    printing.await.map_err(invalid)?
 }
 
 /// Prints a file. A pipe or file always receives the exact content.
@@ -177,7 +177,7 @@ pub(crate) async fn cat(
         Err(error) if is_io(&error, |kind| kind == IoKind::BrokenPipe) => Ok(()),
         Err(error) => {
             let is_write_error = is_io(&error, |_| true);
-            let fault = lift(error);
+            let fault = Fault::from(error);
             Err(if is_write_error {
                 fault.with_hint("writing to standard output failed, so the output is incomplete")
             } else if fault.hint.is_none() {

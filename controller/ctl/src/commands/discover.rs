@@ -3,10 +3,9 @@
 use crate::{
     cli::{DiscoverArgs, DiscoverCommand},
     cluster::{Cluster, Control, request_id},
-    error::{Result, invalid},
     output::{self, Format, count_of, time},
 };
-use holdfast_core::{Name, escape, shell};
+use holdfast_core::{Name, Result, escape, fault::invalid, shell};
 use holdfast_kind::protect::Discovered;
 use holdfast_proto::v1;
 use serde::Serialize;

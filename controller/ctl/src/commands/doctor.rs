@@ -10,13 +10,12 @@ use crate::{
     address::{Address, At},
     cluster::Cluster,
     context::Context,
-    error::{Result, findings},
     output::{self, Format},
     rows::SnapshotRow,
 };
 use holdfast_client::latest::Completeness;
-use holdfast_core::{Clock as _, SourceRef, SystemClock};
-use holdfast_net::{Fault, sealed};
+use holdfast_core::{Clock as _, Fault, Result, SourceRef, SystemClock, fault::findings};
+use holdfast_net::sealed;
 use serde::Serialize;
 use std::{
     collections::BTreeMap,

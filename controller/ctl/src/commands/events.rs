@@ -3,11 +3,11 @@
 use super::{connect, logs::parse_time_or_age};
 use crate::{
     cli::EventsArgs,
-    error::{Result, invalid},
     output::{self, Format, Row, count_of},
 };
-use holdfast_core::{SourceRef, UnixMillis, message, shell};
-use holdfast_restore::events::{Damage, Entry, Event, EventId, EventKind, Filter, Findings, Job, Query};
+use holdfast_core::{Result, SourceRef, UnixMillis, fault::invalid, message, shell};
+use holdfast_job::event::EventId;
+use holdfast_restore::events::{Damage, Entry, Event, EventKind, Filter, Findings, Job, Query};
 use serde::Serialize;
 use std::{collections::BTreeMap, path::PathBuf};
 

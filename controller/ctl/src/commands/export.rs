@@ -1,10 +1,11 @@
 //! `export`: copies chosen snapshots, with their WAL, into a directory that `recover` reads.
 
+mod selection;
+
 use crate::{
     cli::ExportArgs,
     cluster::Cluster,
     commands::backup::snapshot::parse_time_option,
-    error::{Result, conflict, corrupt, fault, findings, internal, invalid, lift, lift_display},
     output::{self, bytes, count_of, short_time},
     rows::SnapshotRow,
     selector::Selector,
@@ -14,14 +15,16 @@ use holdfast_client::{
     journal, latest,
     restore::RecoveryOptions,
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId, message, shell};
-use holdfast_driver_postgres::restore::{Backup, Generation, RecoverTo, RecoveryTarget, find_recovery_path};
-use holdfast_net::sealed;
-use holdfast_restore::{
-    Export, ExportedKeys, JournalSelection, ListedFile, Progress, ReplayStart, Snapshot, TailState,
-    VerifiedExport, read_tail,
+use holdfast_core::{
+    ErrorKind, Fault, Generation, Result, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
+    fault::{conflict, corrupt, findings, internal, invalid},
+    message, shell,
 };
+use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, find_recovery_path};
+use holdfast_net::sealed;
+use holdfast_restore::{Export, ExportedKeys, Progress, Snapshot, TailState, VerifiedExport, read_tail};
 use holdfast_store::MARKER;
+use selection::{JournalSelection, ListedFile, ReplayStart};
 use serde::Serialize;
 use std::{
     collections::BTreeMap,
@@ -87,7 +90,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
     let report = tokio::select! {
         report = export(cluster, args, Arc::clone(&progress)) => report.map_err(|error| match error.kind {
             // The advice for a full store, to delete snapshots, would free nothing here.
-            ErrorKind::NoSpace => fault(error.kind, format!("no space left in {}", args.to.display()))
+            ErrorKind::NoSpace => Fault::new(error.kind, format!("no space left in {}", args.to.display()))
                 .with_hint("free up space on that disk and repeat the command, which resumes the export"),
             _ => error,
         })?,
@@ -160,7 +163,7 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         problems: Vec::new(),
     };
     let id = export_id(&report.snapshots, end);
-    let export = Export::open(&args.to, id, progress).await.map_err(lift);
+    let export = Export::open(&args.to, id, progress).await.map_err(Fault::from);
     let mut export = export.map_err(|error| match error.kind {
         ErrorKind::Conflict => error.with_hint(
             "use an empty directory, or resume with the snapshot IDs that the first attempt printed",
@@ -181,7 +184,7 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
                 row.id
             );
         }
-        export.add(snapshot, encoded).await.map_err(lift)?;
+        export.add(snapshot, encoded).await?;
     }
     let mut by_journal = BTreeMap::<_, Vec<_>>::new();
     for chosen in chosen
@@ -193,7 +196,7 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         by_journal.entry(key).or_default().push(chosen);
     }
     // The journal may have expired since, and today's end would replace the only copy of the earlier one.
-    if !by_journal.is_empty() && export.is_finished().await.map_err(lift)? {
+    if !by_journal.is_empty() && export.is_finished().await? {
         return Err(
             conflict("the directory holds a finished export with WAL, which is never changed")
                 .with_hint("check it with `holdfastctl recover --list`, or export into an empty directory"),
@@ -210,25 +213,25 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
 
     // The keys are fetched last, so that they include the epoch of every page and frame.
     let keys = vault_keys(cluster, &chosen).await?;
-    let verified = export.verify(keys).await.map_err(lift)?;
+    let verified = export.verify(keys).await?;
     for one in &replayable {
         // By default, the journal ends at the next snapshot, which may be the base of a new stream.
         let others = (end != WalEnd::NextSnapshot).then_some(&replayable[..]);
         report.problems.extend(check_wal(&verified, one, others).await?);
     }
     let kit = cluster.context.recovery_recipient.clone();
-    report.bytes = verified.finish(kit).await.map_err(lift)?;
+    report.bytes = verified.finish(kit).await?;
     Ok(report)
 }
 
 async fn examine(row: SnapshotRow, snapshot: Snapshot) -> Result<Chosen> {
-    let backup = Backup::find(&snapshot).await.map_err(lift)?;
+    let backup = Backup::find(&snapshot).await?;
     let start = match &backup {
         Some(Backup { manifest, .. }) => {
             Some(ReplayStart::Wal(manifest.start_lsn, manifest.wal_segment_size))
         }
         None => {
-            let position = holdfast_drivers::position_of(&snapshot).await.map_err(lift)?;
+            let position = holdfast_drivers::position_of(&snapshot).await?;
             position
                 .and_then(|position| position.in_journal)
                 .map(ReplayStart::Stream)
@@ -284,7 +287,7 @@ async fn add_journal(
     };
     // The stream tail is read first, because its frames may move into a page during the listing.
     let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
-    let tail = tail.map_err(lift)?;
+    let tail = tail?;
     let listing = journal::journal(cluster, source, Some(generation)).await?;
     let spools = listing.open_tail();
     let archived_until = listing
@@ -312,11 +315,11 @@ async fn add_journal(
     let opener = Opener::new(cluster).await?;
     for page in &selection.pages {
         let (page, encoded) = opener.page_encoded(source, row.vault, *page).await?;
-        export.add(&page, encoded).await.map_err(lift)?;
+        export.add(&page, encoded).await?;
     }
     let has_tail = selection.reaches_end && !tail.frames.is_empty();
     if selection.reaches_end {
-        export.add_tail(snapshot, &tail).map_err(lift)?;
+        export.add_tail(snapshot, &tail)?;
         if let TailState::Damaged(reason) = &tail.state {
             problems.push(format!("the journal tail of {source} is damaged: {reason}"));
         }
@@ -357,7 +360,7 @@ async fn vault_keys(cluster: &Cluster, chosen: &[Chosen]) -> Result<BTreeMap<Vau
             return Err(corrupt(text).with_hint("holdfastctl doctor --kit FILE"));
         };
         let keys = ExportedKeys {
-            name: name.map_or_else(|| vault.name.parse().map_err(lift_display), Ok)?,
+            name: name.map_or_else(|| vault.name.parse().map_err(invalid), Ok)?,
             keys: Arc::new(keys),
             objects: vec![object.to_vec()],
         };
@@ -373,7 +376,7 @@ async fn check_wal(
     chosen: &Chosen,
     all: Option<&[&Chosen]>,
 ) -> Result<Option<String>> {
-    let journal = export.journal(&chosen.snapshot).await.map_err(lift)?;
+    let journal = export.journal(&chosen.snapshot).await?;
     let problem = match (&chosen.backup, chosen.start) {
         (Some(backup), _) => {
             let recovery = RecoveryOptions::default().recovery(RecoveryTarget::Latest)?;

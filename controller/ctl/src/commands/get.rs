@@ -8,7 +8,6 @@ use crate::{
     address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
     cluster::{Cluster, Control, wire_source},
-    error::{Result, fault, invalid, lift_display, not_found},
     output::{self, Format, Row},
     rows::{
         AgentRow, JobRow, JournalDescription, MemberRow, PolicyRow, ScheduleRow, SnapshotRow,
@@ -17,8 +16,13 @@ use crate::{
     selector::resolve_id,
 };
 pub(super) use holdfast_client::journal::{Journal, journal, journal_summary};
-use holdfast_core::{ErrorKind, SourceRef, is_range_entry, message};
-use holdfast_driver_postgres::restore::{Generation, contents};
+use holdfast_core::{
+    ErrorKind, Fault, Generation, Result, SourceRef,
+    fault::{invalid, not_found},
+    is_range_entry, message,
+};
+use holdfast_driver_postgres::restore::contents;
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::{io::IsTerminal as _, time::Duration};
@@ -40,7 +44,7 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
     }
     loop {
         tokio::select! {
-            _ = tokio::signal::ctrl_c() => return Err(fault(ErrorKind::Interrupted, "stopped watching")),
+            _ = tokio::signal::ctrl_c() => return Err(Fault::new(ErrorKind::Interrupted, "stopped watching")),
             () = tokio::time::sleep(WATCH_INTERVAL) => {}
         }
         let latest = match query.render(cluster, args.kind, args.output).await {
@@ -122,7 +126,11 @@ impl Query<'_> {
             ),
             Kind::Schedule => self.schedule(cluster, format).await,
             Kind::Tasks => {
-                let response = cluster.control().list_tasks(v1::ListTasksRequest {}).await?;
+                let response = cluster
+                    .control()
+                    .list_tasks(v1::ListTasksRequest {})
+                    .await
+                    .map_err(from_status)?;
                 let tasks = response.into_inner().tasks.into_iter().map(TaskRow::from);
                 self.format_matching(tasks.collect(), "task", format)
             }
@@ -153,7 +161,7 @@ impl Query<'_> {
 
     async fn schedule(&self, cluster: &Cluster, format: Format) -> Result<String> {
         let source = self.name.map(str::parse::<SourceRef>).transpose();
-        let source = source.map_err(lift_display)?;
+        let source = source.map_err(invalid)?;
         let mut rows = schedule_rows(cluster, source.as_ref()).await?;
         if matches!(format, Format::Table | Format::Wide) {
             let policies = apply::policies(cluster).await?;
@@ -201,7 +209,7 @@ impl Query<'_> {
             .deleted
             .iter()
             .map(|(first, last)| (first.as_str(), last.as_str()));
-        let timelines = contents(files, deleted).map_err(lift_display)?;
+        let timelines = contents(files, deleted).map_err(invalid)?;
         let rows: Vec<TimelineRow> = timelines.into_iter().map(TimelineRow::from).collect();
         // `tails` lists the agents' spools, which may hold WAL that is not archived yet.
         let description = WithStreams {
@@ -279,7 +287,8 @@ pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {
     let response = cluster
         .control()
         .list_vaults(v1::ListVaultsRequest {})
-        .await?
+        .await
+        .map_err(from_status)?
         .into_inner();
     response.vaults.into_iter().map(VaultRow::try_from).collect()
 }

@@ -10,9 +10,12 @@ pub(super) use service::is_visible;
 use crate::{
     cli::{InitArgs, PrimaryStoreArgs},
     context::Context,
-    error::{Result, fault, lift, lift_display},
 };
-use holdfast_core::{ClusterId, ErrorKind, Name, message, shell};
+use holdfast_core::{
+    ClusterId, ErrorKind, Fault, Name, Result,
+    fault::{self, invalid},
+    message, shell,
+};
 use holdfast_net::{
     Identity, Role,
     address::with_port,
@@ -77,7 +80,7 @@ pub(super) struct CreatedCluster {
 /// Writes the recovery kit, the controller's identity and configuration, and the administrator's context.
 pub(super) async fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedCluster> {
     super::access::admin::check_name(&args.admin)?;
-    let address = with_port(&args.address).map_err(lift)?;
+    let address = with_port(&args.address)?;
     let layout = Layout::of(&args.controller_dir)?;
     refuse_existing_keys(&config_dir, &layout, &args.recovery_kit)?;
     let GeneratedKeys {
@@ -89,7 +92,7 @@ pub(super) async fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Creat
 
     // Save the kit first, because a cluster without it could not be recovered. A failure in a later step loses nothing,
     // since no backups exist yet.
-    kit.save(&args.recovery_kit).map_err(lift)?;
+    kit.save(&args.recovery_kit)?;
     let saved = save_controller(&layout, &controller, address.as_ref(), &context.addresses[0]);
     let saved = saved.and_then(|wrote_config| context.save().map(|()| wrote_config));
     // Remove the kit after a failure, because an existing kit would block the next attempt.
@@ -108,7 +111,7 @@ pub(super) async fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Creat
 
 /// Fails if any keys already exist. Overwriting them would lose the data that they protect.
 pub(super) fn refuse_existing_keys(config_dir: &Path, layout: &Layout, kit: &Path) -> Result<()> {
-    let conflict = |text: String, hint: &str| Err(fault(ErrorKind::Conflict, text).with_hint(hint));
+    let conflict = |text: String, hint: &str| Err(Fault::new(ErrorKind::Conflict, text).with_hint(hint));
     if Context::exists(config_dir) {
         return conflict(
             format!(
@@ -147,13 +150,13 @@ struct GeneratedKeys {
 
 fn generate_keys(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<GeneratedKeys> {
     let cluster = ClusterId::generate();
-    let signing = SigningKey::generate().map_err(lift)?;
+    let signing = SigningKey::generate()?;
     let kit = RecoveryKit {
         cluster,
         cluster_name: args.name.clone(),
         recovery_key: SealingKey::generate(),
         admin_keys: vec![signing.public()],
-        root: RootCa::generate(cluster, holdfast_core::now()).map_err(lift)?,
+        root: RootCa::generate(cluster, holdfast_core::now())?,
     };
     let context = Context {
         dir: config_dir,
@@ -181,16 +184,16 @@ pub(super) fn controller_identity(
     generation: u32,
 ) -> Result<ControllerIdentity> {
     let now = holdfast_core::now();
-    let issuing = kit.root.make_issuing_ca(kit.cluster, now).map_err(lift)?;
+    let issuing = kit.root.make_issuing_ca(kit.cluster, now)?;
     let identity = Identity {
         cluster: kit.cluster,
         role: Role::Controller,
         name: name.clone(),
         incarnation: generation,
     };
-    let key = TlsKey::generate().map_err(lift)?;
-    let request = key.certificate_request().map_err(lift)?;
-    let chain = issuing.issue(&identity, &request, now).map_err(lift)?;
+    let key = TlsKey::generate()?;
+    let request = key.certificate_request()?;
+    let chain = issuing.issue(&identity, &request, now)?;
     Ok(ControllerIdentity {
         seed: ClusterSeed {
             cluster: kit.cluster,
@@ -199,7 +202,7 @@ pub(super) fn controller_identity(
             admin_public_keys: kit.admin_keys.clone(),
         },
         issuing,
-        tls: TlsIdentity::new(chain, key).map_err(lift)?,
+        tls: TlsIdentity::new(chain, key)?,
     })
 }
 
@@ -214,7 +217,7 @@ pub(super) async fn prepare_bucket(
     };
     // A cluster for which the bucket is a secondary store would otherwise keep deleting there.
     if args.take_over {
-        bucket.store.set_owner(cluster).await.map_err(lift)?;
+        bucket.store.set_owner(cluster).await?;
     }
     Ok(Some(bucket.address))
 }
@@ -227,12 +230,12 @@ pub(super) fn save_controller(
     address: &str,
 ) -> Result<bool> {
     layout.make_config_dir()?;
-    durable::create_private_dir(&layout.identity).map_err(lift)?;
+    durable::create_private_dir(&layout.identity)?;
     if let Some(bucket) = bucket {
         bucket::save(layout, bucket)?;
     }
     let wrote_config = write_config(layout, address)?;
-    identity.save(&layout.identity).map_err(lift)?;
+    identity.save(&layout.identity)?;
     Ok(wrote_config)
 }
 
@@ -243,7 +246,7 @@ fn write_config(layout: &Layout, address: &str) -> Result<bool> {
         return Ok(false);
     }
     let text = config_text(layout, address)?;
-    durable::create(&path, text.as_bytes(), CONFIG_MODE).map_err(lift)?;
+    durable::create(&path, text.as_bytes(), CONFIG_MODE)?;
     Ok(true)
 }
 
@@ -264,12 +267,12 @@ fn config_text(layout: &Layout, address: &str) -> Result<String> {
     let quoted = |path: &Path| -> Result<String> {
         let text = path
             .to_str()
-            .ok_or_else(|| crate::error::invalid("the directory's name is not UTF-8"))?;
+            .ok_or_else(|| fault::invalid("the directory's name is not UTF-8"))?;
         Ok(toml::Value::from(text).to_string())
     };
     let (host, port) = address
         .rsplit_once(':')
-        .ok_or_else(|| lift_display(format!("{address:?} is not HOST:PORT")))?;
+        .ok_or_else(|| invalid(format!("{address:?} is not HOST:PORT")))?;
     // A controller that listens on all interfaces cannot derive its host name, so list the name for its certificate.
     // `add` returns whether a certificate can contain the name.
     let tls_names = if listen_host(host) == ALL_INTERFACES && HostNames::default().add(host) {

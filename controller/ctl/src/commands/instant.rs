@@ -8,12 +8,11 @@ use super::{
 use crate::{
     cli::{InstantCommand, StoreAccessArgs},
     context,
-    error::{Result, io, lift},
     output::{self, bytes},
     progress::Progress,
 };
 use holdfast_client::data::Opener;
-use holdfast_core::{message, shell};
+use holdfast_core::{Fault, Result, fault::io, message, shell};
 use holdfast_driver_postgres::restore::{Start, instant};
 use holdfast_net::shutdown;
 use holdfast_proto::v1::InstantRestore;
@@ -41,9 +40,9 @@ pub(crate) enum Backups {
 pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) -> Result<()> {
     match command {
         InstantCommand::Status { dir, output } => {
-            let status = instant::status(&dir).map_err(lift)?;
+            let status = instant::status(&dir)?;
             output::report_as(&status, output.output, || format!("{status}\n"))?;
-            status.check(&dir, PROGRAM).map_err(lift)
+            status.check(&dir, PROGRAM).map_err(Fault::from)
         }
         InstantCommand::Finish { dir } => {
             let (path, line) = (dir.clone(), Progress::new());
@@ -60,10 +59,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
             let path = dir.clone();
             blocking(move || instant::wait_until_fetched(&path, on_progress)).await?;
             // A signal between the stop and the start would leave the server down.
-            let _signals = (
-                shutdown::on_signals().map_err(lift)?,
-                shutdown::on_reload().map_err(lift)?,
-            );
+            let _signals = (shutdown::on_signals()?, shutdown::on_reload()?);
             let path = dir.clone();
             let finishing = blocking(move || instant::finish(&path, |status| status.check(&path, PROGRAM)));
             start_and_report(&dir, finishing.await?).await
@@ -91,7 +87,7 @@ async fn start_and_report(dir: &Path, server: Option<Start>) -> Result<()> {
         let started = start_and_wait(server, None, Arc::default()).await?;
         message!("started the server; its output is in {}", started.log.display());
     }
-    output::report(&format!("{}\n", instant::status(dir).map_err(lift)?));
+    output::report(&format!("{}\n", instant::status(dir)?));
     Ok(())
 }
 
@@ -181,14 +177,14 @@ pub(crate) fn explain(dir: &Path, deferred_bytes: u64) {
 }
 
 async fn serve(config_dir: Option<PathBuf>, dir: PathBuf, store: &StoreAccessArgs) -> Result<()> {
-    let stop = shutdown::on_signals().map_err(lift)?;
+    let stop = shutdown::on_signals()?;
     // The process outlives the terminal from which it was started.
-    let _hangup = shutdown::on_reload().map_err(lift)?;
-    let id = instant::snapshot_of(&dir).map_err(lift)?;
+    let _hangup = shutdown::on_reload()?;
+    let id = instant::snapshot_of(&dir)?;
     let snapshot = if store.from.is_some() {
         let (store, kit) = open_store(store).await?;
-        let repository = OfflineRepository::open_one(store, &kit, id).await.map_err(lift)?;
-        repository.snapshot(id).await.map_err(lift)?
+        let repository = OfflineRepository::open_one(store, &kit, id).await?;
+        repository.snapshot(id).await?
     } else {
         let cluster = connect(config_dir).await?;
         Opener::new(&cluster)

@@ -14,14 +14,15 @@ use crate::{
     address::{Address, At, lacks_zone, parse_time},
     cli::{FilesArgs, LogFormat, LogsArgs, RecoverArgs, RestoreArgs, TargetArgs},
     cluster::Cluster,
-    error::{Result, fault, invalid, lift, lift_display, not_found},
     output::{self, Format, bytes, count_of},
 };
 use holdfast_core::{
-    ErrorKind, SourceRef, UnixMillis, limits::LISTED_PROBLEMS_MAX, message, now, unix_millis,
+    ErrorKind, Fault, Generation, Result, SourceRef, UnixMillis,
+    fault::{invalid, not_found},
+    limits::LISTED_PROBLEMS_MAX,
+    message, now, unix_millis,
 };
 use holdfast_driver_logs::restore::{LogDirectory, PathFilter};
-use holdfast_driver_postgres::restore::Generation;
 use holdfast_logs::journald;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{OfflineRepository, StreamReader};
@@ -74,7 +75,7 @@ pub(crate) async fn run_from_store(args: &LogsArgs) -> Result<()> {
     let (Some(from), Some(kit)) = (&args.from, &args.kit) else {
         return Err(invalid("--from and --kit are required"));
     };
-    let kit = RecoveryKit::load(kit).map_err(lift)?;
+    let kit = RecoveryKit::load(kit)?;
     let (repository, _) = offline::open(from, args.credentials.as_deref(), &kit).await?;
     print_or_write(open_in_store(repository, &args.source).await?, &query, args).await
 }
@@ -162,11 +163,9 @@ pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
         .as_deref()
         .unwrap_or_default()
         .parse()
-        .map_err(lift_display)?;
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let repository = OfflineRepository::open(offline::open_store(args, &kit).await?, &kit)
-        .await
-        .map_err(lift)?;
+        .map_err(invalid)?;
+    let kit = RecoveryKit::load(&args.kit)?;
+    let repository = OfflineRepository::open(offline::open_store(args, &kit).await?, &kit).await?;
     offline::findings::warn_refused(repository.refused());
     let stored = open_in_store(repository, &source).await?;
     let query = restore_query(&args.files, &args.target)?;
@@ -220,7 +219,7 @@ async fn open_in_store(mut repository: OfflineRepository, source: &SourceRef) ->
                 id.vault
             );
         }
-        journals.push(repository.streams(id).await.map_err(lift)?);
+        journals.push(repository.streams(id).await?);
     }
     Ok(StoredLogs {
         source: source.clone(),
@@ -285,7 +284,7 @@ impl Writer {
             LogDirectory::create(to).map(Some)
         };
         Ok(Self {
-            dir: dir.map_err(lift)?,
+            dir: dir?,
             logs: BTreeSet::new(),
             total_bytes: 0,
             cancel: Arc::default(),
@@ -299,7 +298,7 @@ impl Writer {
             source: &stored.source,
             source_kind: kind_name(),
             files: match self.dir.take() {
-                Some(dir) => dir.finish().map_err(lift)?,
+                Some(dir) => dir.finish()?,
                 None => self.logs.len() as u64,
             },
             bytes: self.total_bytes,
@@ -311,14 +310,14 @@ impl Writer {
 impl Sink for Writer {
     fn data(&mut self, log: &[u8], _: UnixMillis, data: &[u8]) -> Result<()> {
         if self.cancel.load(Ordering::Relaxed) {
-            return Err(fault(
+            return Err(Fault::new(
                 ErrorKind::Interrupted,
                 "the restore was interrupted, so the files are incomplete",
             ));
         }
         self.total_bytes += data.len() as u64;
         if let Some(dir) = &mut self.dir {
-            return dir.append(log, data).map_err(lift);
+            return dir.append(log, data).map_err(Fault::from);
         }
         if !self.logs.contains(log) {
             self.logs.insert(log.to_vec());
@@ -360,7 +359,7 @@ fn check_complete(stored: &StoredLogs, gaps: u64) -> Result<()> {
         0 => format!("this store lacks part of the journal of {source}"),
         gaps => format!("the requested range of {source} has {}", count_of(gaps, "gap")),
     };
-    Err(fault(
+    Err(Fault::new(
         ErrorKind::Partial,
         format!("{problem}; lines may be missing"),
     ))

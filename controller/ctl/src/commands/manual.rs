@@ -3,12 +3,15 @@
 
 use crate::{
     cli::{Cli, ManArgs},
-    error::{Result, io, not_found},
     output::print_bytes,
 };
 use clap::CommandFactory as _;
 use clap_complete::Shell;
-use holdfast_core::message;
+use holdfast_core::{
+    Result,
+    fault::{io, not_found},
+    message,
+};
 
 const PROGRAM: &str = "holdfastctl";
 

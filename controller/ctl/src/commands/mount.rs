@@ -5,12 +5,15 @@ use crate::{
     address::{Address, At},
     cli::{MountArgs, StoreAccessArgs},
     cluster::Cluster,
-    error::{Result, invalid, io, lift, not_found},
     selector::Selector,
 };
 use holdfast_client::{data::Opener, latest::Completeness};
-use holdfast_core::{SnapshotId, SourceRef, message};
-use holdfast_net::{Fault, kit::RecoveryKit};
+use holdfast_core::{
+    Fault, Result, SnapshotId, SourceRef,
+    fault::{invalid, io, not_found},
+    message,
+};
+use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
     OfflineRepository, RestoreError, Snapshot,
     latest::{Candidate, LatestRule, latest},
@@ -63,7 +66,7 @@ pub(super) async fn open_store(
     let (Some(from), Some(kit)) = (&args.from, &args.kit) else {
         return Err(invalid("--from and --kit are required"));
     };
-    let kit = RecoveryKit::load(kit).map_err(lift)?;
+    let kit = RecoveryKit::load(kit)?;
     let store = recover::open_location(from, args.credentials.as_deref(), args.locked, &kit).await?;
     Ok((store, kit))
 }
@@ -107,10 +110,10 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
 ) -> Result<T> {
     let outcome = tokio::task::spawn_blocking(work).await;
-    outcome.unwrap_or(Err(RestoreError::Worker)).map_err(lift)
+    outcome.unwrap_or(Err(RestoreError::Worker)).map_err(Fault::from)
 }
 
-fn wait<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, RestoreError> {
+fn wait<T>(work: impl Future<Output = Result<T>>) -> Result<T, RestoreError> {
     Handle::current().block_on(work).map_err(RestoreError::Fetch)
 }
 

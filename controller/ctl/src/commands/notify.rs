@@ -5,10 +5,10 @@ pub(crate) mod stored;
 use crate::{
     cli::NotifyCommand,
     cluster::Cluster,
-    error::{Result, findings},
     output::{self, Format, columns},
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault::findings};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -47,7 +47,12 @@ pub(crate) async fn send_tests(cluster: &Cluster, channel: Option<&Name>) -> Res
     let request = v1::TestChannelsRequest {
         channel: channel.map(ToString::to_string).unwrap_or_default(),
     };
-    let response = cluster.control().test_channels(request).await?.into_inner();
+    let response = cluster
+        .control()
+        .test_channels(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let tested = response.channels.into_iter().map(|tested| ChannelResult {
         channel: tested.name,
         taken: tested.error.is_empty(),

@@ -12,12 +12,14 @@ mod summary;
 use crate::{
     cli::{FollowArgs, PlanCommand, RunPlanArgs},
     cluster::{Cluster, Control, request_id},
-    error::{Result, fault, invalid, io},
     output::{self, Format},
     prompt,
     recovery::{self, RunReport},
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result,
+    fault::{invalid, io},
+};
 use holdfast_proto::v1;
 use holdfast_recovery::{RecoveryPlan, RunKind};
 use std::io::{IsTerminal as _, stdin, stdout};
@@ -223,5 +225,8 @@ async fn confirm(question: &str, is_confirmed: bool, format: Format) -> Result<(
     if prompt::consent().await.map_err(io("read the answer"))? {
         return Ok(());
     }
-    Err(fault(ErrorKind::Interrupted, "cancelled; nothing was changed"))
+    Err(Fault::new(
+        ErrorKind::Interrupted,
+        "cancelled; nothing was changed",
+    ))
 }

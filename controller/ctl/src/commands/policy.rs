@@ -7,9 +7,12 @@ use crate::{
     cli::settings::SetPolicyArgs,
     cluster::Cluster,
     document::{Document, SourceDocument},
-    error::{Result, invalid, lift_display, not_found},
 };
-use holdfast_core::message;
+use holdfast_core::{
+    Result,
+    fault::{invalid, not_found},
+    message,
+};
 use holdfast_policy::{Policy, STANDARD};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -87,11 +90,11 @@ async fn edited_policy(cluster: &Cluster, args: &SetPolicyArgs, has_edits: bool)
             )));
         }
     };
-    let base = Policy::from_json(&base.document_text).map_err(lift_display)?;
+    let base = Policy::from_json(&base.document_text).map_err(invalid)?;
     let policy = edit(base, args).map_err(|error| invalid(format!("policy {name}: {}", error.message)))?;
     if find(name.as_str()).is_none() {
         message!("note: policy {name} is new, and applies only to the sources that --source names");
-        let document = serde_json::to_value(&policy).map_err(lift_display)?;
+        let document = serde_json::to_value(&policy).map_err(invalid)?;
         let inherited = not_given(&document, &given_fields(args), "");
         if !inherited.is_empty() {
             message!("note: copied from policy {STANDARD}: {}", inherited.join(", "));
@@ -115,7 +118,7 @@ fn not_given(document: &Value, given: &Value, prefix: &str) -> Vec<String> {
 
 fn edit(mut base: Policy, args: &SetPolicyArgs) -> Result<Policy> {
     base.name = args.name.clone();
-    let mut document = serde_json::to_value(base).map_err(lift_display)?;
+    let mut document = serde_json::to_value(base).map_err(invalid)?;
     for field in &args.unset {
         let (parent, key) = match field.split_once('.') {
             Some((parent, key)) => (document.get_mut(parent), key),
@@ -126,8 +129,8 @@ fn edit(mut base: Policy, args: &SetPolicyArgs) -> Result<Policy> {
         }
     }
     set_given(&mut document, given_fields(args));
-    let policy: Policy = serde_json::from_value(document).map_err(lift_display)?;
-    policy.check().map_err(lift_display)?;
+    let policy: Policy = serde_json::from_value(document).map_err(invalid)?;
+    policy.check().map_err(invalid)?;
     Ok(policy)
 }
 

@@ -8,14 +8,17 @@ pub(crate) mod rebuild;
 use super::restore;
 use crate::{
     cli::RecoverArgs,
-    error::{Result, fault, invalid, lift, unsupported},
     output::{self, Format, bytes, columns, short_time, time},
 };
 use holdfast_client::restore::{LocalRestore, partial_warning, replay_for};
-use holdfast_core::{HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
-use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget};
+use holdfast_core::{
+    Fault, HasKind as _, Result, SnapshotId, SourceRef, StoreId, VaultId,
+    fault::{invalid, unsupported},
+    message,
+};
+use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget, WalJournal as _};
 use holdfast_drivers::position_of;
-use holdfast_net::{Fault, kit::RecoveryKit};
+use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{Cause, OfflineRepository, RecoveredSnapshot, Snapshot, replay::StreamReplay, shown};
 use holdfast_store::{
     BucketStore, DirStore, MARKER, Store, StoreError, StoreKind, is_world_accessible, marker_hint,
@@ -102,7 +105,7 @@ columns! {
 }
 
 pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let kit = RecoveryKit::load(&args.kit)?;
     let store = open_store(args, &kit).await?;
     let Some(id_text) = &args.snapshot else {
         return list(&open_repository(store, &kit).await?, args.output.output).await;
@@ -111,7 +114,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         invalid(format!("{id_text:?} is not a snapshot ID ({e})"))
             .with_hint("holdfastctl recover --from STORE --kit FILE --list")
     })?;
-    let mut repository = OfflineRepository::open_one(store, &kit, id).await.map_err(lift)?;
+    let mut repository = OfflineRepository::open_one(store, &kit, id).await?;
     // An error is returned only below, after the warnings that may explain it.
     let opened = repository.snapshot(id).await;
     let options = restore::request::recovery_options(&args.target);
@@ -121,7 +124,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     if let Ok(snapshot) = &opened
         && (target.is_some() || (args.files.paths.is_empty() && is_postgres(snapshot)))
     {
-        repository.read_journal(snapshot).await.map_err(lift)?;
+        repository.read_journal(snapshot).await?;
     }
     findings::warn_opened(&repository);
     if target.is_some()
@@ -132,7 +135,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
             short_time(at)
         );
     }
-    let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
+    let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, Fault::from(error)))?;
     findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
     if let Some(warning) = repository.damage_warning(id) {
         message!("warning: {warning}");
@@ -176,7 +179,7 @@ async fn stream_replay(
     snapshot: &Snapshot,
 ) -> Result<Option<StreamReplay>> {
     let is_whole = restore::request::file_options(&args.files, &args.target).is_whole();
-    if !is_whole || position_of(snapshot).await.map_err(lift)?.is_none() {
+    if !is_whole || position_of(snapshot).await?.is_none() {
         return Ok(None);
     }
     let kind = snapshot
@@ -265,7 +268,7 @@ pub(super) async fn open(
 }
 
 pub(super) async fn open_repository(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
-    let repository = OfflineRepository::open(store, kit).await.map_err(lift)?;
+    let repository = OfflineRepository::open(store, kit).await?;
     findings::warn_opened(&repository);
     Ok(repository)
 }
@@ -307,7 +310,7 @@ pub(super) async fn open_location(
         return Err(invalid("--locked applies only to buckets"));
     }
     let bucket = BucketStore::open_for_recovery(from, file, true).await;
-    let bucket = Arc::new(bucket.map_err(lift)?);
+    let bucket = Arc::new(bucket?);
     locked::choose_versions(&bucket, kit).await?;
     Ok(bucket)
 }
@@ -351,17 +354,17 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
         };
         message!("note: {subject} was written at {}", short_time(at));
     }
-    findings::require_complete_store(repository.refused(), &gaps.map_err(lift)?)
+    findings::require_complete_store(repository.refused(), &gaps?)
 }
 
 fn explain_missing_bucket_store(error: StoreError) -> Fault {
     match error {
-        StoreError::Unmarked { .. } => lift(error).with_hint(format!(
+        StoreError::Unmarked { .. } => Fault::from(error).with_hint(format!(
             "if objects were deleted or overwritten, --locked reads their earlier versions; {}. If a controller still uses the \
              store, use the ID that `holdfastctl status` gives instead",
             marker_hint(StoreId::generate())
         )),
-        error => lift(error),
+        error => Fault::from(error),
     }
 }
 
@@ -369,10 +372,10 @@ fn explain_missing_bucket_store(error: StoreError) -> Fault {
 /// from a path that is above or below the store.
 fn explain_missing_store(path: &Path, error: StoreError) -> Fault {
     if error.is_denied() {
-        return lift(error).with_hint(Cause::Unreadable.hint());
+        return Fault::from(error).with_hint(Cause::Unreadable.hint());
     }
     let Ok(path) = std::path::absolute(path) else {
-        return lift(error);
+        return Fault::from(error);
     };
     let is_store = |path: &Path| path.join(MARKER).exists();
     let above = path.ancestors().skip(1).find(|above| is_store(above));
@@ -385,17 +388,17 @@ fn explain_missing_store(path: &Path, error: StoreError) -> Fault {
         below.find(|below| is_store(below))
     };
     if let Ok(false) = path.try_exists() {
-        return fault(error.kind(), format!("{} does not exist", path.display()))
+        return Fault::new(error.kind(), format!("{} does not exist", path.display()))
             .with_hint("mount the store's disk, or pass the store's current directory");
     }
     match above.map(Path::to_path_buf).or_else(below) {
-        Some(store) => lift(error).with_hint(format!(
+        Some(store) => Fault::from(error).with_hint(format!(
             "there is a store in {}: pass it as --from",
             store.display()
         )),
         // The directory looks like a store that has lost its marker file.
-        None if path.join("packs").is_dir() => lift(error).with_hint(marker_hint(StoreId::generate())),
-        None => lift(error),
+        None if path.join("packs").is_dir() => Fault::from(error).with_hint(marker_hint(StoreId::generate())),
+        None => Fault::from(error),
     }
 }
 
@@ -453,7 +456,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fault = DirStore::open_read_only(dir.path())
             .map(|_| ())
-            .map_err(lift)
+            .map_err(Fault::from)
             .unwrap_err();
         assert_ne!(fault.kind.exit_code(), 0);
     }

@@ -14,10 +14,13 @@ use super::{get, init::Layout, recover, stores::takeover};
 use crate::{
     cli::ReplaceArgs,
     cluster::{Cluster, Control, request_id},
-    error::{Result, conflict, lift, lift_display},
     output::{self, count_of},
 };
-use holdfast_core::{Name, message};
+use holdfast_core::{
+    Name, Result,
+    fault::{conflict, invalid},
+    message,
+};
 use holdfast_net::kit::RecoveryKit;
 use holdfast_proto::v1;
 use holdfast_store::Store;
@@ -28,7 +31,7 @@ use std::{path::Path, sync::Arc};
 use survey::{Place, Presence, Survey};
 
 pub(crate) async fn run(config_dir: &Path, args: &ReplaceArgs) -> Result<()> {
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let kit = RecoveryKit::load(&args.kit)?;
     let survey = Survey::run(args, &kit).await?;
     let mut report = Report::new(args, &survey);
     if args.dry_run {
@@ -70,7 +73,7 @@ async fn preview(
     let mut is_complete = std::collections::BTreeMap::new();
     for found in &survey.found {
         let repository = recover::open_repository(Arc::clone(&found.store), kit).await?;
-        let gaps = repository.gaps().await.map_err(lift)?;
+        let gaps = repository.gaps().await?;
         for snapshot in repository.snapshots() {
             *is_complete.entry(snapshot.id).or_insert(false) |= !gaps.incomplete.contains(&snapshot.id);
         }
@@ -166,7 +169,7 @@ impl Merge<'_> {
                 let (document, secret) = install::settings_of(document, presence, survey)?;
                 let request = v1::PutStoreRequest {
                     request_id: request_id(),
-                    document: serde_json::to_string(&document).map_err(lift_display)?,
+                    document: serde_json::to_string(&document).map_err(invalid)?,
                     credentials: secret.map(|text| text.to_string()).unwrap_or_default(),
                 };
                 let outcome = self.cluster.call(Control::put_store, &request).await;
@@ -264,13 +267,13 @@ impl Merge<'_> {
     }
 }
 
-fn store_fault(name: &str, fault: holdfast_net::Fault) -> holdfast_net::Fault {
+fn store_fault(name: &str, fault: holdfast_core::Fault) -> holdfast_core::Fault {
     let hint = fault
         .hint
         .as_deref()
         .unwrap_or("fix the cause and repeat this command");
     let hint = format!("{hint}; to finish without this store, add --without {name}");
-    holdfast_net::Fault {
+    holdfast_core::Fault {
         message: format!("store {name}: {}", fault.message),
         hint: Some(hint),
         ..fault

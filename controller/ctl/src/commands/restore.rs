@@ -23,7 +23,6 @@ use crate::{
     cli::{ExistingPolicy, FilesArgs, RestoreArgs},
     cluster::Cluster,
     commands::instant,
-    error::Result,
     output::Format,
     progress::Ticker,
     rows::ClusterReportRow,
@@ -34,7 +33,7 @@ use holdfast_client::restore::{
     LocalRestore, Prepared, Work, prepare, prepare_without_keys, refuse_rollback_within, select,
     select_replay, with_spool_hint,
 };
-use holdfast_core::message;
+use holdfast_core::{Result, message};
 use holdfast_driver_postgres::restore::{PRODUCTION_NOTE, RecoverTo};
 use holdfast_net::trace::in_phase;
 use holdfast_restore::{RestoreOptions, Snapshot};

@@ -9,10 +9,13 @@ use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
     context::Context,
-    error::{Result, conflict, invalid, io, lift, lift_display, unavailable},
 };
-use holdfast_core::{Name, message};
-use holdfast_net::{address::with_port, client::are_loopback, retry::Backoff};
+use holdfast_core::{
+    Name, Result,
+    fault::{conflict, invalid, io, unavailable},
+    message,
+};
+use holdfast_net::{address::with_port, client::are_loopback, retry::Backoff, status::from_status};
 use holdfast_proto::v1;
 use std::{
     fs,
@@ -65,7 +68,8 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     let stores = cluster
         .control()
         .status(v1::StatusRequest {})
-        .await?
+        .await
+        .map_err(from_status)?
         .into_inner()
         .stores;
     let bucket = stores
@@ -114,14 +118,14 @@ async fn create_cluster(config_dir: &Path, controller_dir: &Path, args: &SetupAr
         return Err(invalid("--recovery-kit is required on the first run")
             .with_hint("add --recovery-kit /root/kit.txt"));
     };
-    check_first_address(&with_port(&args.address).map_err(lift)?)?;
+    check_first_address(&with_port(&args.address)?)?;
     let init = InitArgs {
         name: args.name.clone(),
         address: args.address.clone(),
         recovery_kit: kit.clone(),
         controller_dir: controller_dir.into(),
         admin: args.admin.clone(),
-        controller: "ctl1".parse().map_err(lift_display)?,
+        controller: "ctl1".parse().map_err(invalid)?,
         primary: args.primary.clone(),
     };
     init::create(config_dir.into(), &init).await?;
@@ -150,7 +154,7 @@ pub(super) fn check_first_address(address: &str) -> Result<()> {
 /// repeated in full.
 async fn open(cluster: &Cluster, config: &Path, requested: &str) -> Result<()> {
     let known = &cluster.context.addresses;
-    if *known == [with_port(requested).map_err(lift)?] {
+    if *known == [with_port(requested)?] {
         return Ok(());
     }
     let text = fs::read_to_string(config).map_err(io(format!("read {}", config.display())))?;

@@ -12,14 +12,13 @@ mod summary;
 use super::access::certificates::{self, Certificate};
 use crate::{
     cluster::{Cluster, Control},
-    error::{Result, findings, lift},
     output::{self, Format, bytes},
     rows::{MemberRow, Rule, SiteRow, SourceMemberRow, StoreRow, StreamRow, ToleranceRow},
 };
 use alerts::Alert;
 pub(crate) use discovery::Discovery;
 use holdfast_client::row;
-use holdfast_core::{Clock as _, ClusterId, StoreId, SystemClock};
+use holdfast_core::{Clock as _, ClusterId, Result, StoreId, SystemClock, fault::findings};
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use recovery_times::RecoveryTime;
@@ -231,7 +230,7 @@ pub(super) async fn fetch(cluster: &Cluster) -> Result<Status> {
 /// restores.
 pub(crate) async fn fetch_with_certificates(cluster: &Cluster) -> Result<Status> {
     let mut status = fetch(cluster).await?;
-    let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
+    let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall())?;
     status.certificates.splice(0..0, local_certificates);
     let mut alerts: Vec<Alert> = status
         .certificates

@@ -12,12 +12,12 @@ use super::apply::BucketCredentials;
 use crate::{
     cli::{ProtectArgs, StoreCommand},
     cluster::{Cluster, Control, bytes_of, request_id},
-    error::{Result, invalid, lift_display},
     output::{self, Format, bytes, count_of},
     rows::StoreRow,
     selector::resolve_id,
 };
-use holdfast_core::{Name, SnapshotId, shell};
+use holdfast_core::{Name, Result, SnapshotId, fault::invalid, shell};
+use holdfast_net::status::from_status;
 use holdfast_policy::{STORED_CREDENTIALS, StoreDocument};
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -52,7 +52,12 @@ async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
     let request = v1::ClaimStoreRequest {
         name: name.to_string(),
     };
-    let claimed = cluster.control().claim_store(request).await?.into_inner();
+    let claimed = cluster
+        .control()
+        .claim_store(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let report = serde_json::json!({ "store": name, "has_unknown_snapshots": claimed.has_unknown_roots });
     output::report_as(&report, format, || {
         let mut text = format!("store {name}: claimed by this cluster\n");
@@ -84,7 +89,12 @@ async fn prune(
         confirmed: is_confirmed,
         make_room,
     };
-    let response = cluster.control().prune_store(request).await?.into_inner();
+    let response = cluster
+        .control()
+        .prune_store(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let pruned = PruneResult {
         store: name,
         deleted: is_confirmed,
@@ -129,7 +139,12 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
         until,
         confirmed: args.yes,
     };
-    let response = cluster.control().protect_snapshot(request).await?.into_inner();
+    let response = cluster
+        .control()
+        .protect_snapshot(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let lock_summary = format!(
         "{} in {} until {}",
         bytes(response.bytes),
@@ -172,7 +187,7 @@ pub(super) fn put_request(
     let credentials = credentials.map(|credentials| credentials.to_toml(&store.location));
     Ok(v1::PutStoreRequest {
         request_id: request_id(),
-        document: serde_json::to_string(store).map_err(lift_display)?,
+        document: serde_json::to_string(store).map_err(invalid)?,
         credentials: credentials.transpose()?.unwrap_or_default(),
     })
 }

@@ -10,21 +10,23 @@ use crate::{
     address::{Address, At},
     cli::UndoArgs,
     cluster::Cluster,
-    error::{Result, conflict, fault, invalid, io, lift_display, unsupported},
     output::Format,
     prompt,
 };
 use holdfast_client::{data::report_local_restore, undo::ClusterHistory};
-use holdfast_core::{ErrorKind, SourceRef};
-use holdfast_net::{Fault, trace::in_phase};
+use holdfast_core::{
+    ErrorKind, Fault, Result, SourceRef,
+    fault::{conflict, invalid, io, unsupported},
+};
+use holdfast_job::{
+    event::EventId,
+    undo::{Bound, Order, Report},
+};
+use holdfast_net::trace::in_phase;
 use holdfast_restore::{
     RestoreOptions,
     client::{absolute, temporary_dir},
-    events::EventId,
-    undo::{
-        driver::{self, Destination, Request},
-        order::{Bound, Order, Report},
-    },
+    undo::driver::{self, Destination, Request},
 };
 use std::{
     path::PathBuf,
@@ -230,7 +232,7 @@ fn order_of(args: &UndoArgs) -> Result<Order> {
     (order.from, order.through) = (bound(&args.from)?, bound(&args.through)?);
     (order.include, order.exclude) = (args.include.clone(), args.exclude.clone());
     (order.tables, order.skip_tables) = (args.tables.clone(), args.skip_tables.clone());
-    order.operations = serde_json::from_value(args.operations.clone().into()).map_err(lift_display)?;
+    order.operations = serde_json::from_value(args.operations.clone().into()).map_err(invalid)?;
     (order.prefer_old, order.remove_from) = (args.prefer_old.clone(), args.remove_from.clone());
     (order.skip_conflicts, order.again) = (args.skip_conflicts, args.again);
     (order.recurring, order.republish) = (args.recurring, args.republish);
@@ -296,5 +298,5 @@ async fn confirm(args: &UndoArgs) -> bool {
 }
 
 fn cancelled() -> Fault {
-    fault(ErrorKind::Interrupted, "cancelled; nothing was changed")
+    Fault::new(ErrorKind::Interrupted, "cancelled; nothing was changed")
 }

@@ -1,6 +1,6 @@
 //! Limits on nesting and alias expansion. The deserialiser has none that apply before it spends time and memory.
 
-use crate::error::{Result, invalid};
+use holdfast_core::{Result, fault::invalid};
 use saphyr_parser::{Event, Parser};
 use std::collections::HashMap;
 

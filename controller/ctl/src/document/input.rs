@@ -5,9 +5,12 @@ use super::{
     kinds::{listed_documents, sort_for_apply},
     parse,
 };
-use crate::error::{Result, fault, invalid, io, lift, lift_display};
-use holdfast_core::{ErrorKind, message, text};
-use holdfast_net::{Fault, durable};
+use holdfast_core::{
+    ErrorKind, Fault, Result,
+    fault::{invalid, io},
+    message, text,
+};
+use holdfast_net::durable;
 use std::{
     io::Read as _,
     path::{Path, PathBuf},
@@ -69,20 +72,20 @@ fn read(file: &Path) -> Result<Vec<Document>> {
             .read_to_end(&mut bytes)
             .map_err(io("read standard input"))?;
         if bytes.len() > FILE_MAX {
-            return Err(fault(
+            return Err(Fault::new(
                 ErrorKind::TooLarge,
                 "the documents on standard input exceed the size limit",
             ));
         }
         bytes
     } else {
-        durable::read(file, FILE_MAX).map_err(lift)?
+        durable::read(file, FILE_MAX)?
     };
     let with_file_name = |mut fault: Fault| {
         fault.message = format!("{}: {}", file.display(), fault.message);
         fault
     };
-    let text = text::decode(&bytes).map_err(|error| with_file_name(lift_display(error)))?;
+    let text = text::decode(&bytes).map_err(|error| with_file_name(invalid(error)))?;
     let documents = parse(&text).map_err(with_file_name)?;
     if listed_documents(&text)?.is_some() {
         message!(

@@ -1,7 +1,7 @@
 //! Parses a YAML file that contains documents of any kind, and sorts them into the order in which they are applied.
 
 use super::{SourceDocument, bounds, mistakes};
-use crate::error::{invalid, lift_display};
+use holdfast_core::fault::invalid;
 use holdfast_policy::{GroupDocument, Policy, StoreDocument};
 use holdfast_recovery::RecoveryPlan;
 use serde::Deserialize;
@@ -34,13 +34,13 @@ impl Document {
     }
 
     /// Returns the document as YAML.
-    pub fn to_yaml(&self) -> crate::error::Result<String> {
+    pub fn to_yaml(&self) -> holdfast_core::Result<String> {
         match self {
             Self::Source(source) => source.to_yaml(),
-            Self::Group(group) => serde_norway::to_string(group).map_err(lift_display),
-            Self::Store(store) => serde_norway::to_string(store).map_err(lift_display),
-            Self::Plan(plan) => serde_norway::to_string(plan).map_err(lift_display),
-            Self::Policy(policy) => serde_norway::to_string(policy).map_err(lift_display),
+            Self::Group(group) => serde_norway::to_string(group).map_err(invalid),
+            Self::Store(store) => serde_norway::to_string(store).map_err(invalid),
+            Self::Plan(plan) => serde_norway::to_string(plan).map_err(invalid),
+            Self::Policy(policy) => serde_norway::to_string(policy).map_err(invalid),
         }
     }
 }
@@ -145,7 +145,7 @@ fn retry_as_other_kind(
 }
 
 /// Parses and validates all documents in `text`.
-pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
+pub fn parse(text: &str) -> holdfast_core::Result<Vec<Document>> {
     bounds::check(text)?;
     mistakes::refuse_tags(text)?;
     let listed = listed_documents(text)?;
@@ -178,7 +178,7 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
 }
 
 /// Extracts the documents from the output of `get -o yaml` or `get -o json`. Returns `None` for any other text.
-pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String>> {
+pub(super) fn listed_documents(text: &str) -> holdfast_core::Result<Option<String>> {
     #[derive(Deserialize)]
     struct List {
         items: Vec<Item>,
@@ -209,7 +209,7 @@ pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String
 }
 
 /// Sorts documents into the order in which they are applied, and refuses duplicates.
-pub(super) fn sort_for_apply(mut documents: Vec<Document>) -> crate::error::Result<Vec<Document>> {
+pub(super) fn sort_for_apply(mut documents: Vec<Document>) -> holdfast_core::Result<Vec<Document>> {
     let mut titles = std::collections::BTreeSet::new();
     if let Some(duplicate) = documents.iter().find(|document| !titles.insert(document.title())) {
         return Err(invalid(format!("{} is defined twice", duplicate.title())));
@@ -234,7 +234,7 @@ pub(super) fn sort_for_apply(mut documents: Vec<Document>) -> crate::error::Resu
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::error::Result;
+    use holdfast_core::Result;
 
     /// Parses `text` and returns only its source documents.
     pub(crate) fn sources(text: &str) -> Result<Vec<SourceDocument>> {

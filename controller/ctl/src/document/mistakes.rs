@@ -4,9 +4,7 @@
 //! characters with look-alikes (*misprints*), such as typographic quotes and no-break spaces.
 
 use super::{SourceDocument, SourceSpec, kinds::read};
-use crate::error::{Result, invalid};
-use holdfast_core::{nearest_in, text};
-use holdfast_net::Fault;
+use holdfast_core::{Fault, Result, fault::invalid, nearest_in, text};
 use serde::Deserialize as _;
 use serde_norway::Value;
 use std::ops::Range;

@@ -1,12 +1,9 @@
 //! The JSON and table form of groups and their runs.
 
 use super::{or_dash, source, text};
-use crate::{
-    error::{Result, lift_display},
-    output::{columns, short_time, time},
-};
+use crate::output::{columns, short_time, time};
 use holdfast_client::row;
-use holdfast_core::{JobId, SnapshotId, SourceRef};
+use holdfast_core::{JobId, Result, SnapshotId, SourceRef, fault::invalid};
 use holdfast_policy::format_duration;
 use holdfast_proto::{group_run_state, v1};
 use serde::Serialize;
@@ -29,7 +26,7 @@ row! {
         next_at: Option<String>,
         /// The number of the run in progress.
         running: Option<u64>,
-        pub(crate) document: serde_json::Value = serde_json::from_str(&document).map_err(lift_display)?,
+        pub(crate) document: serde_json::Value = serde_json::from_str(&document).map_err(invalid)?,
         #[serde(skip)]
         recovery_millis: u64 = recovery_point,
         #[serde(skip)]

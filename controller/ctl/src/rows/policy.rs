@@ -1,12 +1,9 @@
 //! The JSON and table form of policies, backup schedules, retention decisions and background tasks.
 
 use super::or_dash;
-use crate::{
-    error::lift_display,
-    output::{columns, count_of, short_time, time},
-};
+use crate::output::{columns, count_of, short_time, time};
 use holdfast_client::row;
-use holdfast_core::{SnapshotId, SourceRef, now, unix_millis};
+use holdfast_core::{SnapshotId, SourceRef, fault::invalid, now, unix_millis};
 use holdfast_policy::Policy;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -22,7 +19,7 @@ row! {
         /// Whether the policy is predefined and has never been applied by a user.
         pub(crate) built_in: bool = changed_at == 0,
         changed_at: Option<String>,
-        document: serde_json::Value = serde_json::from_str(&document).map_err(lift_display)?,
+        document: serde_json::Value = serde_json::from_str(&document).map_err(invalid)?,
         #[serde(skip)]
         pub(crate) document_text: String = document,
     }

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result},
     wire::wire_expired,
 };
-use holdfast_postgres::Generation;
+use holdfast_core::Generation;
 use holdfast_proto::v1;
 
 impl Control {

@@ -280,7 +280,7 @@ macro_rules! registration_service {
             $(async fn $method(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
                 let agent = PeerIdentity::of(&request)?.name.clone();
                 let answer = Self::$method(self, &agent, request.into_inner()).await;
-                answer.map(Response::new).map_err(|error| to_status(&error))
+                answer.map(Response::new).map_err(|error| to_status(error))
             })*
         }
     };

@@ -303,7 +303,7 @@ fn require_kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {
         return Ok(actor_of(&identity));
     }
-    Err(to_status(&Error::denied("this call requires the recovery kit")))
+    Err(to_status(Error::denied("this call requires the recovery kit")))
 }
 
 fn kind_of(name: &str) -> Result<ObjectKind> {

@@ -8,12 +8,13 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name};
 use holdfast_net::{
-    Fault, Role,
+    Role,
     address::with_port,
     client::{ConnectOptions, connect_join},
     durable,
     pki::peer,
     seed::ControllerIdentity,
+    status::from_status,
     token::JoinToken,
 };
 use holdfast_proto::v1::{JoinRequest, PeerInfo, agent_service_client::AgentServiceClient};
@@ -122,7 +123,7 @@ pub async fn join(args: &Join) -> Result<Name> {
     let response = AgentServiceClient::new(connection)
         .join(request)
         .await
-        .map_err(Fault::from);
+        .map_err(from_status);
     let answer = response
         .map_err(|fault| Error::refused(fault.kind, fault.message))?
         .into_inner();

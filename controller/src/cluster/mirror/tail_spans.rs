@@ -1,8 +1,7 @@
 //! The ranges of streamed data that are in a stream tail and not yet in the catalog.
 
 use crate::cluster::LocalMember;
-use holdfast_core::{SourceRef, StreamRange};
-use holdfast_postgres::Generation;
+use holdfast_core::{Generation, SourceRef, StreamRange};
 use std::sync::Arc;
 
 /// Reports the spans in this controller's stream tails. The default value reports none, as for a secondary store.

@@ -7,9 +7,8 @@ use crate::{
     cluster::{failover::service::Failover, member::LocalMember},
     error::{Result, from_net_error},
 };
-use holdfast_core::{ErrorKind, limits};
+use holdfast_core::{ErrorKind, Fault, limits};
 use holdfast_net::{
-    Fault,
     relay::{self, Origin},
     server::{self, Acceptor},
 };

@@ -11,9 +11,9 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
 };
-use holdfast_core::{RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, timestamp};
+use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, timestamp};
 use holdfast_postgres::{
-    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
+    ArchiveState, ArchivedFile, BaseBackup, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
 
 /// Maximum number of backups that are tried as the base for WAL replay.

@@ -11,8 +11,7 @@ use crate::catalog::{
         WalRange,
     },
 };
-use holdfast_core::{JobId, SnapshotId, VaultId};
-use holdfast_postgres::Generation;
+use holdfast_core::{Generation, JobId, SnapshotId, VaultId};
 use serde::Serialize;
 use serde_json::{Value, from_value, json};
 

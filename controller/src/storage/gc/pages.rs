@@ -6,8 +6,7 @@ use crate::{
     catalog::{Actor, CatalogView, Command, Queries as _, paged},
     error::Result,
 };
-use holdfast_core::{SnapshotId, SourceRef};
-use holdfast_postgres::Generation;
+use holdfast_core::{Generation, SnapshotId, SourceRef};
 use std::collections::{HashMap, HashSet};
 
 /// Pages younger than this are kept, because the agent that appended one may still ask for the outcome.

@@ -2,13 +2,12 @@
 
 use super::{admin_tls, client_tls};
 use crate::jobs::memory_bound::peak;
-use holdfast_core::limits::RECONNECT_PAUSE;
+use holdfast_core::{Fault, limits::RECONNECT_PAUSE};
 use holdfast_integration::{
     harness::{Cluster, Members, Options},
     seed, wait,
 };
 use holdfast_net::{
-    Fault,
     client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
     keys::TlsKey,
     pki::TlsIdentity,

@@ -6,11 +6,8 @@
 
 use super::directory;
 use crate::restore::test_restore::files::TARGET_DIR;
-use holdfast_core::Name;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    test_restore::scratch::{PRIVATE_DIR, SOCKET_DIR},
-};
+use holdfast_core::{Name, Result, fault};
+use holdfast_engine::test_restore::scratch::{PRIVATE_DIR, SOCKET_DIR};
 use rustix::{
     fs::{self, FileType, Mode, OFlags, XattrFlags},
     io::Errno,
@@ -48,7 +45,7 @@ pub(crate) fn grant(root: &Path, plan: &Name, uid: u32) -> Result<()> {
     let granted = subdirectories(&drill.dir, "")
         .and_then(|steps| steps.iter().try_for_each(|step| grant_step(step, uid)));
     granted.map_err(|error| {
-        AgentError::NotAllowed(format!(
+        fault::denied(format!(
             "cannot give user {uid} access to {}: {error}; `drill_access` requires `scratch` on a file system with POSIX \
              access control lists",
             directory::path(root, plan).display()

@@ -2,10 +2,9 @@
 //!
 //! It is used or removed only if it belongs to this process's user and is either empty or has the marker file.
 
-use holdfast_core::Name;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    test_restore::scratch::{DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make, unlock},
+use holdfast_core::{Name, Result, fault};
+use holdfast_engine::test_restore::scratch::{
+    DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make, unlock,
 };
 use holdfast_fs::place_of;
 use holdfast_restore::scratch_processes;
@@ -32,24 +31,24 @@ pub(crate) fn create(root: &Path, plan: &Name) -> Result<PathBuf> {
     let path = root.join(&name);
     let parent = open_or_make(root)
         .or_else(|_| open_or_make(root)) // A parallel step may have created it at the same time.
-        .map_err(AgentError::io("create", root))?;
+        .map_err(fault::io_at("create", root))?;
     match make_in(&parent, name.as_ref()) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-            return Err(AgentError::io("create", &path)(error));
+            return Err(fault::io_at("create", &path)(error));
         }
         _ => {}
     }
     let opened_dir = open(root, plan)?.ok_or_else(|| {
-        AgentError::NotAllowed(format!(
+        fault::denied(format!(
             "{} was not created by a drill; move it away, or set `scratch` in agent.toml to another directory",
             path.display()
         ))
     })?;
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let marker = openat(&opened_dir.dir, MARKER_FILE, flags, Mode::RUSR | Mode::WUSR)
-        .map_err(AgentError::io("create a file in", &path))?;
+        .map_err(fault::io_at("create a file in", &path))?;
     for file in [&marker, &opened_dir.dir, &opened_dir.parent] {
-        rustix::fs::fsync(file).map_err(AgentError::io("sync", &path))?;
+        rustix::fs::fsync(file).map_err(fault::io_at("sync", &path))?;
     }
     Ok(path)
 }
@@ -61,8 +60,8 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
         return Ok(());
     };
     let path = root.join(&opened_dir.name);
-    let real_path = place_of(&opened_dir.dir).map_err(AgentError::io("resolve", &path))?;
-    scratch_processes::stop_all(&real_path).map_err(AgentError::io("stop the processes in", &path))?;
+    let real_path = place_of(&opened_dir.dir).map_err(fault::io_at("resolve", &path))?;
+    scratch_processes::stop_all(&real_path).map_err(fault::io_at("stop the processes in", &path))?;
     if opened_dir.remove_once(&path).is_ok() {
         return Ok(());
     }
@@ -112,7 +111,7 @@ pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<DirHandle>> {
     let (parent, dir) = match opened {
         Ok(opened) => opened,
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
-        Err(errno) => return Err(AgentError::io("open", &root.join(name))(errno)),
+        Err(errno) => return Err(fault::io_at("open", &root.join(name))(errno)),
     };
     let opened_dir = DirHandle {
         parent,

@@ -11,11 +11,10 @@ use crate::{
         test_restore::{check_memory, files::TARGET_DIR},
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use holdfast_driver_postgres::jobs::drill as postgres_drill;
 use holdfast_engine::{
     driver::Loader,
-    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore_job::{self, OpenSnapshot},
     test_restore::scratch::{PRIVATE_DIR, SOCKET_DIR, Scratch},
@@ -40,7 +39,7 @@ pub(super) fn prepare_start(
 ) -> Result<bool> {
     let start = match programs.and_then(|()| check_memory(snapshot)) {
         Ok(()) => true,
-        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
+        Err(error) if matches!(error.kind, ErrorKind::Unsupported | ErrorKind::NoSpace) => {
             notes.push(format!(
                 "{product} was not started, so loading was {NOT_TESTED}: {error}"
             ));
@@ -53,7 +52,7 @@ pub(super) fn prepare_start(
             Path::new(PRIVATE_DIR).join(TARGET_DIR),
             scratch.fd_path().join(SOCKET_DIR),
         )
-        .map_err(AgentError::io("create a link in", scratch.path()))?;
+        .map_err(fault::io_at("create a link in", scratch.path()))?;
     }
     Ok(start)
 }
@@ -88,7 +87,7 @@ fn replay_options(snapshot: &Snapshot, work: &DrillRestoreWork) -> Result<Option
         ..ReplayOptions::default()
     };
     if spec.target == "time" {
-        let invalid = |error| AgentError::Invalid(format!("invalid target time {:?}: {error}", spec.value));
+        let invalid = |error| fault::invalid(format!("invalid target time {:?}: {error}", spec.value));
         let until = spec.value.parse::<jiff::Timestamp>().map_err(invalid)?;
         // The snapshot was selected by the controller's clock, but its finish time comes from the source host's clock.
         // If the clocks differ, the target may precede the snapshot, so use the later of the two times.
@@ -135,7 +134,7 @@ pub(super) async fn load_dump(
             notes.push(format!("loading the dump was {NOT_TESTED}: {error}"));
             return Ok(None);
         }
-        loaded => loaded.map_err(error_with_hint)?,
+        loaded => loaded?,
     };
     notes.append(&mut report.notes);
     notes.extend(postgres_drill::examine_loaded(context, scratch).await?);

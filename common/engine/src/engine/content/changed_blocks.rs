@@ -7,8 +7,7 @@ use super::{
     patch::{blocks_within, indexes},
     stream::{StreamOptions, fill_exactly},
 };
-use crate::error::{AgentError, Result};
-use holdfast_core::limits::SEGMENT_LEN;
+use holdfast_core::{Result, fault, limits::SEGMENT_LEN};
 use holdfast_repo::{EntryKind, delta::BLOCK_LEN};
 use std::{io::Read, sync::atomic::Ordering};
 
@@ -31,7 +30,7 @@ pub(super) fn read(
     input: &mut dyn Read,
 ) -> Result<()> {
     let Some(EntryKind::File { size: old_size, .. }) = options.previous.map(|entry| &entry.kind) else {
-        return Err(AgentError::conflict(format!(
+        return Err(fault::conflict(format!(
             "the previous snapshot lacks {}",
             options.path
         )));
@@ -72,7 +71,7 @@ pub(super) fn read(
         bytes.resize(len, 0);
         if kept != 0 {
             let unreadable =
-                || AgentError::corrupt(format!("the previous version of {} cannot be read", options.path));
+                || fault::corrupt(format!("the previous version of {} cannot be read", options.path));
             let old = cutter.old_segment()?.ok_or_else(unreadable)?;
             place(&mut bytes, kept, &cutter.load_blocks(&old, kept)?);
         }

@@ -5,12 +5,8 @@ use super::{
     patch::{blocks_within, indexes},
     piece::cached_signature,
 };
-use crate::{
-    error::Result,
-    selection::postgres::{RelationPages, increments::MainFork, pages::ChecksumResult},
-};
-use holdfast_core::limits::SEGMENT_LEN;
-use holdfast_postgres::PAGE_LEN;
+use crate::selection::paged::{ChecksumResult, PagedFile};
+use holdfast_core::{Result, limits::SEGMENT_LEN};
 use holdfast_repo::delta::{BLOCK_LEN, Signature, chaining_value};
 use rustix::fs::{Advice, fadvise};
 use std::os::fd::OwnedFd;
@@ -18,12 +14,9 @@ use std::os::fd::OwnedFd;
 /// Maximum number of separate reads in one segment. Beyond it, reading the whole segment is about as fast.
 const READS_MAX: u32 = 8;
 
-const _: () = assert!(PAGE_LEN == BLOCK_LEN);
-
 /// Reads one relation file for an increment.
 pub(super) struct ChangedPageReader<'r> {
-    relation: &'r RelationPages<'r>,
-    fork: &'r MainFork<'r>,
+    relation: &'r dyn PagedFile,
     fd: &'r OwnedFd,
     /// Whether the previous segment had to be read entirely.
     follows_whole_segment: bool,
@@ -32,11 +25,9 @@ pub(super) struct ChangedPageReader<'r> {
 impl<'r> ChangedPageReader<'r> {
     /// Returns `None` if the file must be read entirely. `is_modified` is whether its modification time differs from
     /// that in the parent snapshot; the WAL must then name at least one of its pages.
-    pub fn new(relation: &'r RelationPages<'r>, fd: &'r OwnedFd, is_modified: bool) -> Option<Self> {
-        let fork = relation.main_fork.as_ref()?;
-        (fork.plan.changes.is_some() && (!is_modified || fork.has_changes())).then_some(Self {
+    pub fn new(relation: &'r dyn PagedFile, fd: &'r OwnedFd, is_modified: bool) -> Option<Self> {
+        relation.has_known_changes(is_modified).then_some(Self {
             relation,
-            fork,
             fd,
             follows_whole_segment: false,
         })
@@ -60,7 +51,7 @@ impl<'r> ChangedPageReader<'r> {
 
     fn try_patch(&self, cutter: &mut Cutter<'_>, size: u64, checksums: &mut ChecksumResult) -> Result<bool> {
         let len = (size - cutter.offset).min(SEGMENT_LEN as u64) as usize;
-        let changed = self.fork.changed(cutter.offset) & blocks_within(len);
+        let changed = self.relation.changed(cutter.offset) & blocks_within(len);
         // The first page of each run of changed pages.
         let starts = changed & !(changed << 1);
         if starts.count_ones() > READS_MAX {
@@ -73,8 +64,11 @@ impl<'r> ChangedPageReader<'r> {
         if changed != 0 {
             self.allow_read_ahead(false);
             for start in indexes(starts) {
-                let offset = cutter.offset + (start * PAGE_LEN) as u64;
-                let (mut run, run_len) = (Vec::new(), (changed >> start).trailing_ones() as usize * PAGE_LEN);
+                let offset = cutter.offset + (start * BLOCK_LEN) as u64;
+                let (mut run, run_len) = (
+                    Vec::new(),
+                    (changed >> start).trailing_ones() as usize * BLOCK_LEN,
+                );
                 // The file has been truncated since it was opened.
                 if read_into(cutter.shared, self.fd, offset, &mut run, run_len)? {
                     return Ok(false);
@@ -100,21 +94,14 @@ impl<'r> ChangedPageReader<'r> {
 
 /// Compares the next segment, whose content is `bytes`, with the parent snapshot if the backup has an audit. Only pages
 /// whose hash has changed are fetched.
-pub(super) fn audit_segment(
-    cutter: &mut Cutter<'_>,
-    relation: &RelationPages<'_>,
-    bytes: &[u8],
-) -> Result<()> {
-    let Some(fork) = &relation.main_fork else {
+pub(super) fn audit_segment(cutter: &mut Cutter<'_>, relation: &dyn PagedFile, bytes: &[u8]) -> Result<()> {
+    let shared = cutter.shared;
+    let (pages, _) = bytes.as_chunks::<BLOCK_LEN>();
+    let covered = relation.audited(cutter.offset, pages);
+    if covered == 0 {
         return Ok(());
-    };
-    let (Some(audit), Some(first_block)) = (&fork.plan.audit, fork.first_block(cutter.offset)) else {
-        return Ok(());
-    };
-    let (shared, (pages, _)) = (cutter.shared, bytes.as_chunks::<PAGE_LEN>());
-    let is_covered = |index: &usize| audit.covers(&pages[*index], first_block + *index as u32);
-    let covered: Vec<usize> = (0..pages.len()).filter(is_covered).collect();
-    let Some(old) = cutter.old_segment()?.filter(|_| !covered.is_empty()) else {
+    }
+    let Some(old) = cutter.old_segment()? else {
         return Ok(());
     };
     let hashes = match cached_signature(shared, &old) {
@@ -123,23 +110,23 @@ pub(super) fn audit_segment(
         _ => Vec::new(),
     };
     let differs = |index: &usize| {
-        let hash = chaining_value(&shared.settings.keys, index * PAGE_LEN, &pages[*index]);
+        let hash = chaining_value(&shared.settings.keys, index * BLOCK_LEN, &pages[*index]);
         hashes.get(*index) != Some(&hash)
     };
-    let candidates = (covered.into_iter().filter(differs)).fold(0_u128, |all, index| all | (1_u128 << index));
+    let candidates = (indexes(covered).filter(differs)).fold(0_u128, |all, index| all | (1_u128 << index));
     let candidates = candidates & blocks_within(old.segment.len() as usize);
-    if candidates == 0 || !audit.may_fetch() {
+    if candidates == 0 || !relation.may_fetch() {
         return Ok(());
     }
     match cutter.load_blocks(&old, candidates) {
         Ok(stored) => {
-            for (index, stored) in indexes(candidates).zip(stored.as_chunks::<PAGE_LEN>().0) {
-                audit.compare(&relation.name, first_block + index as u32, &pages[index], stored);
+            for (index, stored) in indexes(candidates).zip(stored.as_chunks::<BLOCK_LEN>().0) {
+                relation.compare(cutter.offset, index, &pages[index], stored);
             }
         }
         // A damaged parent snapshot must not prevent a new one.
         Err(error) => {
-            tracing::warn!(%error, file = %relation.name, "cannot compare pages with the previous snapshot")
+            tracing::warn!(%error, "cannot compare pages with the previous snapshot")
         }
     }
     Ok(())

@@ -8,11 +8,8 @@ use super::{
     piece::Piece,
     store_chunk::Sink,
 };
-use crate::{
-    engine::{Shared, stats::add},
-    error::Result,
-};
-use holdfast_core::limits::CHUNK_MAX;
+use crate::engine::{Shared, stats::add};
+use holdfast_core::{Result, limits::CHUNK_MAX};
 use holdfast_repo::{Segment, Strategy};
 use std::{
     os::fd::OwnedFd,

@@ -7,11 +7,11 @@ use super::{
 };
 use crate::{
     engine::live::open_parent,
-    error::Result,
     selection::Root,
     settled_stat::SettledStat,
     sqlite::{self, Failure, Unmerged},
 };
+use holdfast_core::Result;
 use holdfast_policy::selection::UNUSABLE_DATABASE;
 use holdfast_restore::sqlite::{WAL, pending};
 use rustix::fs::{Stat, fstat};

@@ -6,7 +6,6 @@
 
 use crate::selection::Rules;
 use holdfast_policy::{DENSITY_PERCENT, Measures, Tally, Zeroed};
-use holdfast_postgres::RelationFile;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The number of bytes at the start of a file that are examined.
@@ -18,8 +17,6 @@ const SAMPLE_LEN: usize = 8 << 10;
 const SAMPLE_STRIDE: usize = 256 << 10;
 /// The shorter stride at the start of an input, so that a small one also has enough samples.
 const FIRST_STRIDE: usize = 32 << 10;
-/// PostgreSQL gives lower numbers to the relations that `initdb` creates.
-const FIRST_USER_RELATION: u32 = 16384;
 
 /// The signatures of compressed formats.
 #[rustfmt::skip]
@@ -50,10 +47,8 @@ pub(crate) enum Method {
 impl Method {
     pub fn of_file(rules: &Rules, name: &[u8]) -> Self {
         match rules {
-            Rules::Cluster(_) => match RelationFile::parse(name) {
-                Some(file) if file.relation >= FIRST_USER_RELATION => Self::Samples,
-                _ => Self::Skip,
-            },
+            Rules::Database(rules) if rules.has_user_data(name) => Self::Samples,
+            Rules::Database(_) => Self::Skip,
             Rules::Ignore(_) | Rules::Only(_) | Rules::Git(_) => Self::Head,
         }
     }

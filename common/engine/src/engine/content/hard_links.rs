@@ -5,16 +5,14 @@
 //! A link is identified by its *slot*: its index in a [`Section`], which is a range of a directory's entries.
 
 use super::store_chunk::Sink;
-use crate::{
-    engine::{
-        Shared,
-        inspect::attributes::{LargeXattrUsage, hard_link},
-        queue::Task,
-        stats::add,
-        walk::section::Section,
-    },
-    error::Result,
+use crate::engine::{
+    Shared,
+    inspect::attributes::{LargeXattrUsage, hard_link},
+    queue::Task,
+    stats::add,
+    walk::section::Section,
 };
+use holdfast_core::Result;
 use holdfast_repo::{Entry, HardLink};
 use parking_lot::Mutex;
 use rustix::fs::Stat;

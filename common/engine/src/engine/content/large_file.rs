@@ -7,11 +7,8 @@
 //!   is sealed, so those segments wait until then.
 
 use super::{hard_links::LinkKey, store_chunk::Sink};
-use crate::{
-    engine::{Shared, stats::add, walk::section::Section},
-    error::{AgentError, Result},
-};
-use holdfast_core::{ChunkId, limits::CHUNK_MAX};
+use crate::engine::{Shared, stats::add, walk::section::Section};
+use holdfast_core::{ChunkId, Result, fault, limits::CHUNK_MAX};
 use holdfast_repo::{Entry, EntryKind, Extent, FileBuilder, NodeDraft, Parts, Segment, VaultKeys};
 use parking_lot::Mutex;
 use std::{
@@ -117,13 +114,12 @@ impl LargeFile {
         let patch = assembly.seal_patch(keys);
         assembly.drain(keys)?;
         if !assembly.waiting.is_empty() {
-            return Err(AgentError::Internal("part of a file was lost".into()));
+            return Err(fault::internal("part of a file was lost"));
         }
         let (content, nodes) = assembly.builder.finish(keys)?;
         store_patches_and_nodes(shared, sink, patch.into_iter().collect(), nodes)?;
         let entry = self.final_entry.lock().take();
-        let mut entry =
-            entry.ok_or_else(|| AgentError::Internal("a file was finished before its reader".into()))?;
+        let mut entry = entry.ok_or_else(|| fault::internal("a file was finished before its reader"))?;
         if let EntryKind::File {
             content: entry_content,
             size,

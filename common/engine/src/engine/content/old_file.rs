@@ -2,11 +2,8 @@
 //! are in memory.
 
 use super::store_chunk::Sink;
-use crate::{
-    engine::Shared,
-    error::{AgentError, Result},
-};
-use holdfast_core::{ChunkId, limits};
+use crate::engine::{Shared, content::store_chunk::is_damaged_node};
+use holdfast_core::{ChunkId, Result, limits};
 use holdfast_repo::{Content, FileNode, Node, Segment};
 use std::{collections::VecDeque, sync::Arc};
 
@@ -90,7 +87,7 @@ impl OldFile {
                 let children = children.iter().rev();
                 self.nodes.extend(children.map(|(child, _)| (*child, depth + 1)));
             }
-            Err(error @ (AgentError::Remote(_) | AgentError::Interrupted(_))) => return Err(error),
+            Err(error) if !is_damaged_node(&error) => return Err(error),
             _ => {
                 tracing::warn!(node = %id, "cannot read part of a file's previous version; the rest is stored without comparison");
                 self.nodes.clear();

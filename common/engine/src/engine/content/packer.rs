@@ -5,11 +5,10 @@ use crate::{
         Shared,
         stats::{Stats, add},
     },
-    error::Result,
     remote::Remote,
 };
 use bytes::Bytes;
-use holdfast_core::{VaultId, limits};
+use holdfast_core::{Result, VaultId, limits};
 use holdfast_repo::{PackWriter, SealedBlob};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;

@@ -9,11 +9,8 @@ use super::{
     store_chunk::Sink,
     stream::{StreamOptions, StreamWriter, file_entry},
 };
-use crate::{
-    engine::{Shared, walk::section::Section},
-    error::{AgentError, Result},
-};
-use holdfast_core::ChunkId;
+use crate::engine::{Shared, walk::section::Section};
+use holdfast_core::{ChunkId, Fault, Result, fault};
 use holdfast_repo::{Content, Entry, EntryKind, FileNode, Kind, Link, Links, Node, NodeDraft, Strategy};
 use parking_lot::Mutex;
 use std::{
@@ -130,8 +127,8 @@ impl<'w> JoinedFile<'w> {
         self.shared.settings.keys.data_id(key.as_bytes())
     }
 
-    fn incomplete(&self) -> AgentError {
-        AgentError::Internal(format!("a part of {} is missing", self.path))
+    fn incomplete(&self) -> Fault {
+        fault::internal(format!("a part of {} is missing", self.path))
     }
 }
 

@@ -10,11 +10,8 @@ use super::{
     old_file::OldSegment,
     piece::{cached_signature, is_stored, plan_delta},
 };
-use crate::{
-    engine::stats::add,
-    error::{AgentError, Result},
-};
-use holdfast_core::limits::SEGMENT_LEN;
+use crate::engine::stats::add;
+use holdfast_core::{Result, fault, limits::SEGMENT_LEN};
 use holdfast_repo::{
     Extent, Segment,
     delta::{self, BLOCK_LEN, Signature, chaining_value, merge_chaining_values},
@@ -100,9 +97,7 @@ impl Cutter<'_> {
         let keys = &shared.settings.keys;
         let is_complete = blocks.len() == patch.changed.count_ones() as usize * BLOCK_LEN;
         if !is_complete || patch.changed & !blocks_within(len as usize) != 0 {
-            return Err(AgentError::Internal(
-                "the changed blocks do not match their segment".into(),
-            ));
+            return Err(fault::internal("the changed blocks do not match their segment"));
         }
         add(&shared.stats.bytes_read, blocks.len() as u64);
         self.probe.skip(len - blocks.len() as u64);
@@ -134,7 +129,7 @@ impl Cutter<'_> {
 
     /// Fetches complete blocks of an old segment from the store, and returns them in order.
     pub fn load_blocks(&mut self, old: &OldSegment, blocks: u128) -> Result<Vec<u8>> {
-        let out_of_range = || AgentError::corrupt("a block is outside its segment or chunk");
+        let out_of_range = || fault::corrupt("a block is outside its segment or chunk");
         // Each extent, with its offset in the result.
         let (mut extents, mut len) = (Vec::<(usize, Extent)>::new(), 0);
         for index in indexes(blocks) {

@@ -10,8 +10,8 @@ use super::{
     old_file::OldSegment,
     store_chunk::Sink,
 };
-use crate::{engine::Shared, error::Result};
-use holdfast_core::{ChunkId, limits::SEGMENT_EXTENTS_MAX};
+use crate::engine::Shared;
+use holdfast_core::{ChunkId, Result, limits::SEGMENT_EXTENTS_MAX};
 use holdfast_repo::{
     ChunkRef, Segment, Strategy,
     delta::{self, Part, Signature},

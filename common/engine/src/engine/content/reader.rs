@@ -28,14 +28,13 @@ use crate::{
             section::Section,
         },
     },
-    error::{AgentError, Result},
     selection::{
         open_beneath,
-        postgres::{RelationPages, pages::ChecksumResult},
+        paged::{ChecksumResult, PagedFile},
     },
     settled_stat::{SettledStat, is_changed},
 };
-use holdfast_core::limits::SEGMENT_LEN;
+use holdfast_core::{Result, fault, limits::SEGMENT_LEN};
 use holdfast_repo::{Content, Entry, EntryKind, Strategy};
 use holdfast_restore::sqlite;
 use rustix::{
@@ -74,7 +73,7 @@ pub(crate) fn read_large(
     leased_since: Option<Instant>,
 ) -> Result<()> {
     let Some(listed) = section.entry(index) else {
-        return Err(AgentError::Internal("a file has no entry".into()));
+        return Err(fault::internal("a file has no entry"));
     };
     let (root_index, path_in_root) = section.locate(index, &listed.name);
     let root = &shared.settings.selection.roots[root_index];
@@ -168,7 +167,10 @@ pub(crate) fn read_large(
     };
     match result {
         Ok(()) => Ok(()),
-        Err(AgentError::Io { source, .. }) => {
+        Err(error) => {
+            let Some(source) = error.io_error() else {
+                return Err(error);
+            };
             if let Some(key) = link {
                 shared.hard_links.finish_file(shared, sink, key, None)?;
             }
@@ -178,7 +180,6 @@ pub(crate) fn read_large(
             section.fill(index, None);
             section.part_done(shared, sink)
         }
-        Err(error) => Err(error),
     }
 }
 
@@ -218,8 +219,8 @@ struct ReadOptions<'r> {
     /// The file is expected to change, as in a running PostgreSQL cluster or a Git repository, so it is read only once.
     is_live: bool,
     method: Method,
-    /// Set for PostgreSQL relation files, which consist of pages.
-    relation: Option<RelationPages<'r>>,
+    /// Set for relation files, which consist of pages.
+    relation: Option<Box<dyn PagedFile + 'r>>,
 }
 
 impl FileReader<'_> {
@@ -251,7 +252,7 @@ impl FileReader<'_> {
         let size = before.stat.st_size as u64;
         let file = LargeFile::new(self.section, self.index, self.link);
         let mut window = std::mem::take(&mut sink.window);
-        let relation = (options.relation.as_ref()).filter(|_| *previous_content != no_content);
+        let relation = (options.relation.as_deref()).filter(|_| *previous_content != no_content);
         // A file with another inode was replaced, and need not have anything in common with its previous version.
         let relation = relation.filter(|_| self.listed.inode == before.stat.st_ino);
         let is_modified = self.listed.mtime != mtime(&before.stat);
@@ -343,7 +344,7 @@ struct FilePass<'r> {
     fd: &'r OwnedFd,
     options: &'r ReadOptions<'r>,
     /// Set for a relation file that is the same file as in the parent snapshot.
-    continued: Option<&'r RelationPages<'r>>,
+    continued: Option<&'r dyn PagedFile>,
     /// Set if only the changed pages need to be read.
     changed_pages: Option<ChangedPageReader<'r>>,
     /// The offset at which reading stops.

@@ -1,10 +1,10 @@
 //! Per-worker state, and the code that deduplicates, compresses and encrypts chunks and nodes and adds them to packs.
 
-use crate::{
-    engine::{Shared, stats::add},
-    error::{AgentError, Result},
+use crate::engine::{Shared, stats::add};
+use holdfast_core::{
+    ChunkId, ErrorKind, Fault, Names, Result,
+    fault::{self, Origin},
 };
-use holdfast_core::{ChunkId, Names};
 use holdfast_repo::{Node, NodeDraft, Opener, Sealer};
 use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc};
@@ -130,7 +130,7 @@ impl Sink {
     /// Fetches and verifies a data chunk of the parent snapshot.
     pub fn load_chunk(&mut self, shared: &Shared, id: ChunkId) -> Result<&[u8]> {
         let blob = shared.remote.fetch(&[id])?.pop().flatten();
-        let blob = blob.ok_or_else(|| AgentError::corrupt(format!("chunk {id} is not stored")))?;
+        let blob = blob.ok_or_else(|| fault::corrupt(format!("chunk {id} is not stored")))?;
         self.opener.open(id, &blob, &mut self.raw)?;
         Ok(&self.raw)
     }
@@ -144,12 +144,18 @@ impl Sink {
             return Ok(Node::decode(header.kind, &header.links, &self.raw)?);
         }
         let blob = shared.remote.fetch(&[id])?.pop().flatten();
-        let blob = blob
-            .ok_or_else(|| AgentError::Internal(format!("node {id} of the parent snapshot is not stored")))?;
+        let blob =
+            blob.ok_or_else(|| fault::internal(format!("node {id} of the parent snapshot is not stored")))?;
         // Mark the node as seen, so that it is not sent again if it is unchanged, even when the cache is full.
         shared.seen_chunks.insert(&id);
         let header = self.opener.open(id, &blob, &mut self.raw)?;
         shared.nodes.put(&id, &[&blob]);
         Ok(Node::decode(header.kind, &header.links, &self.raw)?)
     }
+}
+
+/// Whether `load_node` failed because the node is missing or damaged, and not because its fetch failed.
+pub(crate) fn is_damaged_node(error: &Fault) -> bool {
+    error.origin == Origin::Local
+        && (error.kind == ErrorKind::Internal || error.downcast::<holdfast_repo::RepoError>().is_some())
 }

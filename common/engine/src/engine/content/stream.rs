@@ -14,10 +14,9 @@ use super::{
 };
 use crate::{
     engine::{Shared, stats::add, walk::section::Section},
-    error::{AgentError, Result},
-    selection::{ROOTS_MAX, postgres::RelationPages},
+    selection::{ROOTS_MAX, paged::PagedFile},
 };
-use holdfast_core::{ChunkId, Clock as _, SystemClock, limits::SEGMENT_LEN};
+use holdfast_core::{ChunkId, Clock as _, Result, SystemClock, fault, limits::SEGMENT_LEN};
 use holdfast_repo::{Content, DirBuilder, Entry, EntryKind, RootTree, Strategy, Timestamp, VaultKeys};
 use std::{io::Read, path::Path, sync::Arc, time::Duration};
 
@@ -55,8 +54,8 @@ pub(crate) struct StreamOptions<'o> {
     /// The file's entry in the previous snapshot.
     pub previous: Option<&'o Entry>,
     pub method: Method,
-    /// Set for a PostgreSQL relation file, which consists of pages.
-    pub relation: Option<RelationPages<'o>>,
+    /// Set for a relation file, which consists of pages.
+    pub relation: Option<Box<dyn PagedFile + 'o>>,
 }
 
 impl PendingFile {
@@ -76,8 +75,7 @@ impl PendingStream {
             State::Reading(file) => file.take_entry(),
             State::Stored(entry) => Some(*entry),
         };
-        let entry =
-            entry.ok_or_else(|| AgentError::Internal(format!("stream {} is incomplete", self.path)))?;
+        let entry = entry.ok_or_else(|| fault::internal(format!("stream {} is incomplete", self.path)))?;
         Ok(RootTree {
             path: self.path.into_bytes(),
             entry,
@@ -250,7 +248,7 @@ impl StreamWriter<'_> {
                 let mut bytes = shared.buffers.take(SEGMENT_LEN);
                 fill_exactly(shared, options.path, input, &mut bytes, wanted)?;
                 relation.check_once(cutter.offset, &bytes);
-                audit_segment(&mut cutter, relation, &bytes)?;
+                audit_segment(&mut cutter, &**relation, &bytes)?;
                 cutter.dispatch_piece(bytes, vec![wanted as u32])?;
             }
         } else {
@@ -278,7 +276,7 @@ impl StreamWriter<'_> {
     fn register(&self, path: &str, state: State) -> Result<()> {
         let mut streams = self.shared.streams.lock();
         if streams.len() == ROOTS_MAX || streams.iter().any(|stream| stream.path == path) {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "cannot add {path}: a snapshot holds at most {ROOTS_MAX} streams, each with its own path"
             )));
         }
@@ -303,7 +301,7 @@ fn fill(
         let limit = shared.settings.limits.read.piece(wanted - bytes.len());
         let read = input.take(limit as u64).read_to_end(bytes);
         shared.check_cancelled()?;
-        let len = read.map_err(AgentError::io("read", Path::new(path)))?;
+        let len = read.map_err(fault::io_at("read", Path::new(path)))?;
         shared.throttle_read(len);
         if len < limit {
             return Ok(true);
@@ -321,7 +319,7 @@ pub(super) fn fill_exactly(
     wanted: usize,
 ) -> Result<()> {
     if fill(shared, path, input, bytes, wanted)? {
-        return Err(AgentError::io("read", Path::new(path))(
+        return Err(fault::io_at("read", Path::new(path))(
             std::io::ErrorKind::UnexpectedEof,
         ));
     }

@@ -22,10 +22,9 @@ use crate::{
         live,
         stats::add,
     },
-    error::{AgentError, Result},
     selection::{Absent, EntryAction, Rules, open_beneath},
 };
-use holdfast_core::{ChunkId, Names, count_of, limits};
+use holdfast_core::{ChunkId, Names, Result, count_of, limits};
 use holdfast_repo::{Content, Entry, EntryKind, Timestamp};
 use rustix::fs::{AtFlags, FileType, OFlags, Stat};
 use std::{
@@ -268,12 +267,12 @@ impl<'c> Classifier<'c> {
     /// reading.
     fn regular_file_entry(&mut self, name: &[u8], stat: &Stat, previous: Option<Entry>, index: u32) -> Entry {
         let shared = self.shared;
-        let plan = self.rules().read_plan();
-        let is_reused = plan.is_none_or(|plan| !plan.reads_unchanged_files)
+        let reads_unchanged = self.rules().reads_unchanged_files();
+        let is_reused = reads_unchanged != Some(true)
             && previous
                 .as_ref()
                 .is_some_and(|previous| is_unchanged(shared, previous, stat));
-        let previous_version = plan
+        let previous_version = reads_unchanged
             .and(previous.as_ref())
             .map(|previous| (previous.inode, previous.mtime));
         let method = Method::of_file(self.rules(), name);
@@ -541,14 +540,4 @@ fn unmounted_file_count(previous: &Entry, stat: &Stat) -> u64 {
 /// Returns the kind of a directory that is stored without content, because it is skipped or unreadable.
 fn empty_dir(shared: &Shared) -> EntryKind {
     shared.empty_dir.clone()
-}
-
-impl From<rustix::io::Errno> for AgentError {
-    fn from(error: rustix::io::Errno) -> Self {
-        Self::Io {
-            action: "use",
-            path: PathBuf::new(),
-            source: error.into(),
-        }
-    }
 }

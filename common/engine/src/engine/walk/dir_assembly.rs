@@ -2,7 +2,8 @@
 //! order.
 
 use super::{directory::Slot, listing::Listing};
-use crate::{engine::Shared, error::Result};
+use crate::engine::Shared;
+use holdfast_core::Result;
 use holdfast_repo::{DirBuilder, EntryKind, NodeDraft, VaultKeys};
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -21,11 +21,10 @@ use crate::{
         record_problem,
         stats::add,
     },
-    error::{AgentError, Result},
     selection::open_beneath,
 };
 use holdfast_core::{
-    ChunkId, Names, PathLink,
+    ChunkId, Names, PathLink, Result, fault,
     limits::{LISTED_PROBLEMS_MAX, ROOT_EXCLUDES_LEN_MAX},
 };
 use holdfast_proto::v1::FileCount;
@@ -165,7 +164,7 @@ impl Directory {
     /// Lists the directory at `index` of `parent`, reuses the unchanged entries and queues tasks for the others.
     pub fn list(shared: &Shared, sink: &mut Sink, parent: &Arc<Section>, index: u32, dev: u64) -> Result<()> {
         let entry = parent.entry(index);
-        let entry = entry.ok_or_else(|| AgentError::Internal("a directory has no entry".into()))?;
+        let entry = entry.ok_or_else(|| fault::internal("a directory has no entry"))?;
         let directory = Self::for_entry(parent, index, dev, &entry);
         tracing::debug!(target: "holdfast::phase", phase = "walk", path = %directory.path().display());
         let rules = &shared.settings.selection.roots[directory.root].rules;
@@ -233,8 +232,7 @@ impl Directory {
             self.assembly.lock().start_listing(Listing::new(shared, names));
         }
         let started = self.assembly.lock().next_section(shared.settings.width.section);
-        let started =
-            started.ok_or_else(|| AgentError::Internal("a directory has no remaining names".into()))?;
+        let started = started.ok_or_else(|| fault::internal("a directory has no remaining names"))?;
         let StartedSection {
             number,
             listing,

@@ -1,17 +1,14 @@
 //! A tree of small files that a source generates in memory, so that their content never reaches the disk unencrypted.
 
 use super::received::content_nanos;
-use crate::{
-    engine::{
-        content::{
-            density::Method,
-            stream::{StreamWriter, file_entry, whole_seconds},
-        },
-        stats::add,
+use crate::engine::{
+    content::{
+        density::Method,
+        stream::{StreamWriter, file_entry, whole_seconds},
     },
-    error::{AgentError, Result},
+    stats::add,
 };
-use holdfast_core::limits::CHUNK_MAX;
+use holdfast_core::{Result, fault, limits::CHUNK_MAX};
 use holdfast_repo::{ChunkRef, Content, DirBuilder, Entry, EntryKind, Strategy, Timestamp};
 use std::sync::Arc;
 
@@ -80,9 +77,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
         let mut files = std::mem::take(&mut self.files);
         files.sort_unstable_by(|a, b| a.path.split('/').cmp(b.path.split('/')));
         if files.windows(2).any(|pair| pair[0].path == pair[1].path) {
-            return Err(AgentError::Invalid(
-                "the source returned the same object twice".into(),
-            ));
+            return Err(fault::invalid("the source returned the same object twice"));
         }
         let entry = self.store_directory(&files, 0)?;
         self.streams.add_tree(path, entry)

@@ -1,10 +1,13 @@
 //! Looks up the entries of a directory in the parent snapshot, in name order.
 
-use crate::{
-    engine::{Shared, content::store_chunk::Sink},
-    error::{AgentError, Result},
+use crate::engine::{
+    Shared,
+    content::store_chunk::{Sink, is_damaged_node},
 };
-use holdfast_core::ChunkId;
+use holdfast_core::{
+    ChunkId, Result,
+    fault::{self},
+};
 use holdfast_repo::{DirSearch, Entry, Node, SeekResult};
 
 /// A cursor over a directory of the parent snapshot. The parent is only a hint: a node that cannot be read counts as
@@ -31,11 +34,11 @@ impl ParentEntries {
         match sink.load_node(shared, id) {
             Ok(Node::Dir(node)) => self.0.opened(node)?,
             Ok(Node::File(_)) => {
-                return Err(AgentError::Internal(
-                    "a directory in the parent snapshot has the wrong type".into(),
+                return Err(fault::internal(
+                    "a directory in the parent snapshot has the wrong type",
                 ));
             }
-            Err(error @ (AgentError::Remote(_) | AgentError::Interrupted(_))) => return Err(error),
+            Err(error) if !is_damaged_node(&error) => return Err(error),
             Err(error) => {
                 tracing::warn!(%error, "cannot read part of a directory in the parent snapshot; reading its files again");
             }

@@ -8,10 +8,9 @@ use crate::{
         density::Method,
         stream::{PendingFile, StreamOptions, StreamWriter, file_entry, whole_seconds},
     },
-    error::{AgentError, Result},
     selection::Rules,
 };
-use holdfast_core::{ChunkId, limits::CHUNK_MIN};
+use holdfast_core::{ChunkId, Result, fault, limits::CHUNK_MIN};
 use holdfast_repo::{ChunkRef, Content, DirBuilder, Entry, EntryKind};
 use std::{collections::BTreeMap, ffi::OsStr, io::Read, os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
 
@@ -156,6 +155,7 @@ impl ReceivedTree {
         } else {
             Child::Pending(streams.read_large(&options, entry, input)?)
         };
+        drop(options);
         // A directory listing can name a file twice if it is replaced meanwhile. The later version wins.
         self.innermost().entries.insert(name.to_vec(), child);
         streams.store_batch_if_full(&mut self.batch)
@@ -185,7 +185,7 @@ impl ReceivedTree {
         let name = ancestors.pop().unwrap_or_default();
         let open = self.below.iter().map(|directory| &directory.name[..]);
         if !Entry::is_safe_name(name) || !open.take(ancestors.len()).eq(ancestors.iter().copied()) {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "the source sent {}, which is not in the directory that it sent last",
                 path.escape_ascii()
             )));
@@ -193,7 +193,7 @@ impl ReceivedTree {
         self.close_to_depth(streams, ancestors.len())?;
         let open = self.below.iter().chain([&self.top]);
         if open.map(|directory| directory.entries.len()).sum::<usize>() >= OPEN_ENTRIES_MAX {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "the directory of {} has more than {OPEN_ENTRIES_MAX} entries, which is too many for this backup method",
                 path.escape_ascii()
             )));

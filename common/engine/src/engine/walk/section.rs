@@ -5,11 +5,8 @@
 //! and only their entries and tasks are in memory.
 
 use super::directory::{Directory, Slot};
-use crate::{
-    engine::{Shared, content::store_chunk::Sink, queue::Task, stats::add},
-    error::Result,
-};
-use holdfast_core::{count_of, limits};
+use crate::engine::{Shared, content::store_chunk::Sink, queue::Task, stats::add};
+use holdfast_core::{Result, count_of, limits};
 use holdfast_repo::{Entry, EntryKind};
 use parking_lot::Mutex;
 use std::{

@@ -5,17 +5,15 @@
 //! its contents.
 
 use super::{parent_entries::ParentEntries, received::content_nanos};
-use crate::{
-    engine::{
-        content::{
-            density::Method,
-            stream::{StreamOptions, StreamWriter, file_entry, whole_seconds},
-        },
-        stats::add,
+use crate::engine::{
+    content::{
+        density::Method,
+        store_chunk::is_damaged_node,
+        stream::{StreamOptions, StreamWriter, file_entry, whole_seconds},
     },
-    error::{AgentError, Result},
+    stats::add,
 };
-use holdfast_core::{ChunkId, limits::CHUNK_MIN};
+use holdfast_core::{ChunkId, Result, limits::CHUNK_MIN};
 use holdfast_repo::{
     Attributes, ChunkRef, Content, DirBuilder, Entry, EntryKind, FileNode, Node, Segment, Timestamp,
     VaultKeys,
@@ -126,7 +124,7 @@ impl SortedTree {
                         return Ok(false);
                     }
                 }
-                Err(error @ (AgentError::Remote(_) | AgentError::Interrupted(_))) => return Err(error),
+                Err(error) if !is_damaged_node(&error) => return Err(error),
                 Ok(Node::Dir(_)) | Err(_) => return Ok(false),
             }
         }

@@ -7,10 +7,9 @@ use super::{
 };
 use crate::{
     engine::{Shared, content::store_chunk::Sink},
-    error::Result,
     selection::git::{StagedRead, Step},
 };
-use holdfast_core::Names;
+use holdfast_core::{Names, Result};
 use holdfast_repo::Entry;
 use std::sync::Arc;
 

@@ -9,14 +9,13 @@ use super::{
 };
 use crate::{
     config::{
-        Config,
+        Config, Tables,
         drop_in::{self, Update},
     },
-    error::{AgentError, Result},
     running::RunningAgent,
     setup::Setups,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_core::{ErrorKind, HasKind as _, Name, Result, fault};
 use holdfast_net::durable;
 use std::{
     fs, io,
@@ -41,20 +40,20 @@ pub type LocalHost = Host<()>;
 
 impl LocalHost {
     /// Reads the configuration and the records, and takes the lock unless this is a dry run.
-    pub fn read(mut options: Options, setups: Setups) -> Result<Self> {
+    pub fn read(mut options: Options, setups: Setups, tables: Tables) -> Result<Self> {
         options.config = absolute(&options.config)?;
         if options.config.try_exists().is_ok_and(|exists| !exists) {
             let text = format!("{} does not exist", options.config.display());
             let next = "join this host first: holdfast-agent join --token-file FILE --install-unit";
             return Err(refusal(ErrorKind::NotFound, text, next));
         }
-        let config = Config::load(&options.config)?;
+        let config = Config::load(&options.config, tables)?;
         let state_dir = &config.state_dir;
         // The state of a retired agent may have been removed already.
         let has_state = !options.undo || !matches!(state_dir.try_exists(), Ok(false));
         if has_state
             && fs::metadata(state_dir)
-                .map_err(AgentError::io("inspect", state_dir))?
+                .map_err(fault::io_at("inspect", state_dir))?
                 .uid()
                 != rustix::process::geteuid().as_raw()
         {
@@ -66,7 +65,7 @@ impl LocalHost {
         }
         let lock =
             (has_state && !options.dry_run).then(|| crate::state::lock(&state_dir.join("protect.lock")));
-        let lock = lock.transpose().map_err(|error| match error.kind() {
+        let lock = lock.transpose().map_err(|error| match error.kind {
             kind @ ErrorKind::Conflict => refusal(
                 kind,
                 "another `protect` is running on this host",
@@ -87,8 +86,8 @@ impl LocalHost {
 
 impl Host {
     /// Connects to the controllers, and checks that the agent is running.
-    pub async fn open(options: Options, setups: Setups) -> Result<Self> {
-        let local = LocalHost::read(options, setups)?;
+    pub async fn open(options: Options, setups: Setups, tables: Tables) -> Result<Self> {
+        let local = LocalHost::read(options, setups, tables)?;
         let host = Self {
             registrar: Registrar::connect(&local.config).await?,
             options: local.options,
@@ -150,7 +149,7 @@ impl<R> Host<R> {
             self.file(&record.name, "password"),
         );
         if !self.records.contains(record) {
-            let bytes = serde_json::to_vec_pretty(record).map_err(AgentError::invalid)?;
+            let bytes = serde_json::to_vec_pretty(record).map_err(fault::invalid)?;
             plan.step(
                 format!("Record these changes in {}, for --undo", file.display()),
                 async move {
@@ -200,7 +199,9 @@ impl<R> Host<R> {
         ];
         let mut needs_reload = !self.agent()?.uses(&self.config);
         for (file, obsolete, settings) in files {
-            if let Some(update) = Update::replace(config, &file, &obsolete, settings)? {
+            if let Some(update) =
+                Update::replace(config, self.config.sections.tables, &file, &obsolete, settings)?
+            {
                 plan.step(
                     format!("Write {}:\n{}", file.display(), update.text),
                     async move { update.write() },
@@ -235,10 +236,7 @@ impl<R> Host<R> {
                     drop_in::create_dir(&dir, drop_in::RESTORE_DIR_MODE)
                 });
             } else if !dir.is_dir() {
-                return Err(AgentError::Invalid(format!(
-                    "{} is not a directory",
-                    dir.display()
-                )));
+                return Err(fault::invalid(format!("{} is not a directory", dir.display())));
             }
         }
         if self.config.test_restores.is_none() && self.config.scratch.is_none() {
@@ -251,7 +249,7 @@ impl<R> Host<R> {
     /// Adds the step that reloads the agent.
     pub fn reload<'a>(&'a self, plan: &mut Plan<'a>) {
         plan.step("Reload the agent", async {
-            RunningAgent::reload(&Config::load(&self.options.config)?).await
+            RunningAgent::reload(&Config::load(&self.options.config, self.config.sections.tables)?).await
         });
     }
 
@@ -286,7 +284,7 @@ pub fn remove_file(file: &Path) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed
             .and_then(|()| holdfast_fs::sync_dir(holdfast_fs::parent_dir(file)))
-            .map_err(AgentError::io("remove", file)),
+            .map_err(fault::io_at("remove", file)),
     }
 }
 
@@ -298,5 +296,5 @@ pub fn real_path(path: &Path) -> PathBuf {
 }
 
 fn absolute(path: &Path) -> Result<PathBuf> {
-    std::path::absolute(path).map_err(AgentError::io("resolve", path))
+    std::path::absolute(path).map_err(fault::io_at("resolve", path))
 }

@@ -7,10 +7,8 @@ use super::{
     registrar::SourceData,
     selector, source, withdrawal,
 };
-use crate::{
-    config::drop_in::{path_list, path_text},
-    error::{AgentError, Result},
-};
+use crate::config::drop_in::{path_list, path_text};
+use holdfast_core::{Result, fault};
 use std::path::PathBuf;
 
 /// Maximum number of characters of a path in a source's default name.
@@ -39,7 +37,7 @@ pub async fn plan_with<'a>(
 ) -> Result<Plan<'a>> {
     let mut roots = Vec::new();
     for path in paths {
-        path.metadata().map_err(AgentError::io("open", path))?;
+        path.metadata().map_err(fault::io_at("open", path))?;
         roots.push(path_text(path)?.to_owned());
     }
     let suffix = name_suffix(host, kind, paths);

@@ -1,9 +1,8 @@
 //! A list of steps, each with its description and its action. The preview, the dry run and the execution share it.
 
 use super::{Options, invalid, refusal};
-use crate::error::{AgentError, Result};
 use futures::future::LocalBoxFuture;
-use holdfast_core::{HasKind as _, escape_lines, report};
+use holdfast_core::{Fault, HasKind as _, Result, escape_lines, fault, report};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
 
 /// Maximum length of the answer to a question.
@@ -119,19 +118,20 @@ fn confirm() -> Result<()> {
     if ask("\nContinue?") {
         return Ok(());
     }
-    Err(AgentError::Interrupted("nothing was changed".into()))
+    Err(fault::interrupted("nothing was changed"))
 }
 
-fn with_next_step(error: AgentError, options: &Options) -> AgentError {
+fn with_next_step(error: Fault, options: &Options) -> Fault {
     let alternative = if options.undo {
         ""
     } else {
         ", or add --undo to remove its changes"
     };
     let next = error
-        .hint()
+        .hint
+        .clone()
         .unwrap_or_else(|| format!("correct this and repeat the command{alternative}"));
-    refusal(error.kind(), error.to_string(), next)
+    refusal(error.kind, error.to_string(), next)
 }
 
 #[cfg(debug_assertions)]

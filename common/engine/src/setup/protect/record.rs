@@ -1,11 +1,8 @@
 //! The record of what `protect` creates for a source. It is written before the first change, and removed after the
 //! last step of `--undo`.
 
-use crate::{
-    config::drop_in,
-    error::{AgentError, Result},
-};
-use holdfast_core::{Name, SourceRef};
+use crate::config::drop_in;
+use holdfast_core::{Name, Result, SourceRef, fault};
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -126,7 +123,7 @@ impl Record {
     pub fn read_all(config: &Path) -> Result<Vec<Self>> {
         let read = |file: &PathBuf| -> Result<Self> {
             serde_json::from_slice(&durable::read(file, FILE_MAX)?)
-                .map_err(|error| AgentError::Invalid(format!("{}: {error}", file.display())))
+                .map_err(|error| fault::invalid(format!("{}: {error}", file.display())))
         };
         drop_in::files(config, "record")?.iter().map(read).collect()
     }
@@ -184,7 +181,6 @@ pub fn saved_or_new_password(file: &Path) -> Result<Zeroizing<String>> {
 
 fn random_hex<const BYTES: usize>() -> Result<Zeroizing<String>> {
     let mut bytes = Zeroizing::new([0; BYTES]);
-    aws_lc_rs::rand::fill(&mut bytes[..])
-        .map_err(|_| AgentError::Internal("cannot generate random bytes".into()))?;
+    aws_lc_rs::rand::fill(&mut bytes[..]).map_err(|_| fault::internal("cannot generate random bytes"))?;
     Ok(hex::encode(&bytes[..]).into())
 }

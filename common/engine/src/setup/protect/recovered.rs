@@ -4,8 +4,7 @@ use super::{
     host::{Host, real_path},
     refusal,
 };
-use crate::error::{AgentError, Result};
-use holdfast_core::{ErrorKind, escape, shell};
+use holdfast_core::{ErrorKind, Fault, Result, escape, shell};
 use holdfast_proto::v1::{RecoveredKey, RecoveredSource};
 use std::path::{Component, Path, PathBuf};
 
@@ -31,7 +30,7 @@ pub struct Restore {
 
 impl Recovered<'_> {
     /// The error for data that must be set up manually.
-    pub fn manually(&self, text: &str) -> AgentError {
+    pub fn manually(&self, text: &str) -> Fault {
         let next = format!(
             "configure it in agent.toml, reload the agent, and run: holdfastctl plan protect {}",
             shell::word(&escape(&self.key.plan))
@@ -40,7 +39,7 @@ impl Recovered<'_> {
     }
 
     /// The error for a kind of restore that has no set-up.
-    pub fn unsupported(&self) -> AgentError {
+    pub fn unsupported(&self) -> Fault {
         self.manually("`protect` has no set-up for this kind of restore")
     }
 

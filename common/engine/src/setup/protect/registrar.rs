@@ -5,13 +5,11 @@ mod members;
 
 use crate::{
     config::Config,
-    error::{AgentError, Result},
     setup::{Setups, coverage::HostSources},
     state::State,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef};
 use holdfast_net::{
-    Fault,
     client::{ClientTls, ConnectOptions, Connection, connect},
     retry::{Backoff, across_failover},
 };
@@ -262,7 +260,7 @@ impl Registrar {
                         self.source(name),
                         holdfast_core::escape(reason)
                     );
-                    return Err(AgentError::fault(
+                    return Err(Fault::new(
                         ErrorKind::from_wire(&job.error_kind).unwrap_or(ErrorKind::Interrupted),
                         text,
                     ));

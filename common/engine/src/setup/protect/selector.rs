@@ -11,9 +11,8 @@ use super::{
 use crate::{
     config::drop_in::config_option,
     detect::{Scan, Server},
-    error::{AgentError, Result},
 };
-use holdfast_core::{ErrorKind, Name, escape, shell};
+use holdfast_core::{ErrorKind, Fault, Name, Result, escape, shell};
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
@@ -143,7 +142,7 @@ pub fn nothing_to_undo<'a>() -> Plan<'a> {
 }
 
 /// The error for a server that was set up without `protect`.
-pub fn already_configured(kind: &str, section: &Name) -> AgentError {
+pub fn already_configured(kind: &str, section: &Name) -> Fault {
     let text = format!("this server is already configured in [{kind}.{section}]");
     conflict(text, "keep using that section, or remove it first")
 }

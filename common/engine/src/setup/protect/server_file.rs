@@ -3,7 +3,7 @@
 //! The server reports the path, and any user can run a server. A file is therefore edited only if the server's account
 //! owns it, and only through a handle of its directory.
 
-use crate::error::{AgentError, Result};
+use holdfast_core::{Result, fault};
 use rustix::fs::{self, Access, AtFlags, Mode, OFlags, XattrFlags};
 use std::{
     ffi::OsString,
@@ -37,7 +37,7 @@ struct Opened {
 impl ServerFile {
     /// Reads the file. Fails unless it can also be edited.
     pub fn read(&self) -> Result<Zeroizing<Vec<u8>>> {
-        Ok(self.open().map_err(AgentError::io("edit", &self.path))?.content)
+        Ok(self.open().map_err(fault::io_at("edit", &self.path))?.content)
     }
 
     /// Replaces the current content with the result of `change`.
@@ -50,7 +50,7 @@ impl ServerFile {
                 opened.replace(&content)
             }
         });
-        edited.map_err(AgentError::io("edit", &self.path))
+        edited.map_err(fault::io_at("edit", &self.path))
     }
 
     fn open(&self) -> io::Result<Opened> {

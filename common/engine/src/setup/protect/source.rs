@@ -8,8 +8,7 @@ use super::{
     refusal,
     registrar::{ON_CHANGE_DELAY, OnChange, Registered, SourceData},
 };
-use crate::error::Result;
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{ErrorKind, Name, Result};
 use holdfast_policy::selection::LINK_TARGET;
 use holdfast_proto::{
     job_state,

@@ -11,10 +11,9 @@ use super::{
 };
 use crate::{
     config::drop_in,
-    error::{AgentError, Result},
     state::{member_password_file, shared_keys_file},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, Result, SourceRef};
 use holdfast_net::durable;
 use holdfast_proto::v1::JoinClusterRequest;
 use std::path::PathBuf;
@@ -50,7 +49,7 @@ pub async fn plan_shared<'a>(
 ) -> Result<(Plan<'a>, bool)> {
     let lookup = async {
         let registrar = Registrar::connect(&host.config).await?;
-        Ok::<_, AgentError>((registrar.shared_source(source).await?, registrar))
+        Ok::<_, Fault>((registrar.shared_source(source).await?, registrar))
     };
     let (found, registrar) = lookup.await.ok().unzip();
     let (found, agent) = (found.flatten(), record.agent.as_ref().unwrap_or(&source.agent));
@@ -110,7 +109,7 @@ pub async fn pending(host: &LocalHost) -> Result<Option<Plan<'_>>> {
 async fn withdraw_or_postpone<'a>(host: &LocalHost, record: &Record, name: &Name) -> Result<Plan<'a>> {
     match withdraw(host, name, record.agent.as_ref()).await {
         // A conflict means that a synchronous stream or other hosts depend on this set-up.
-        Err(error) if error.kind() != ErrorKind::Conflict => Ok(postpone(host, record, name, &error)),
+        Err(error) if error.kind != ErrorKind::Conflict => Ok(postpone(host, record, name, &error)),
         result => result,
     }
 }
@@ -135,7 +134,7 @@ async fn withdraw<'a>(host: &LocalHost, name: &Name, registered_by: Option<&Name
 }
 
 /// Starts a plan that leaves the source registered.
-fn postpone<'a>(host: &LocalHost, record: &Record, name: &Name, error: &AgentError) -> Plan<'a> {
+fn postpone<'a>(host: &LocalHost, record: &Record, name: &Name, error: &Fault) -> Plan<'a> {
     let mut plan = Plan::new(format!("Stop protecting {name}, without the controllers:"));
     plan.note(format!("The source cannot be withdrawn now: {error}"));
     let agent = record.agent.as_ref().map_or("AGENT", Name::as_str);

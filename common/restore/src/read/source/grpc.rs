@@ -10,13 +10,13 @@ use async_trait::async_trait;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{
-    ChunkId, PackId, SnapshotId, VaultId,
+    ChunkId, Fault, PackId, SnapshotId, VaultId,
     limits::{IDS_PER_QUERY, INTERRUPTION_MAX, MESSAGE_MAX},
 };
 use holdfast_net::{
-    Fault,
     client::Connection,
     retry::{Backoff, across_failover},
+    status::from_status,
 };
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_repo::{BlobHeader, blob::BLOB_MAX};
@@ -289,7 +289,7 @@ impl GrpcSource {
         let (count, accepts_signed) = (request.ids.len() / ChunkId::LEN, request.accepts_signed_reads);
         let mut wants_locations = request.only_stored || !request.read_here.is_empty();
         let mut signed = SignedReads::default();
-        let fetch_error = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
+        let fetch_error = |status: tonic::Status| RestoreError::Fetch(from_status(&status));
         let mut stream = self
             .client()
             .fetch(request)

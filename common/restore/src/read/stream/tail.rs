@@ -3,11 +3,10 @@
 
 use crate::{RestoreError, Result};
 use holdfast_core::{
-    ErrorKind, SourceRef,
+    ErrorKind, Generation, SourceRef,
     limits::{MESSAGE_MAX, STREAM_TAIL_MAX},
 };
 use holdfast_net::{client::Connection, retry::across_failover};
-use holdfast_postgres::Generation;
 use holdfast_proto::v1::{self, stream_service_client::StreamServiceClient};
 use holdfast_repo::{
     stream::Frame,

@@ -5,9 +5,9 @@ use crate::{
     restore::{BucketRestorer, Existing, Options},
 };
 use holdfast_bucket_spec::BucketConfig;
-use holdfast_restore::{
-    client::{ClientDriver, Events, ExistingPolicy, KubernetesArgs, Prepared, Request, to_json},
-    fault::{Result, invalid},
+use holdfast_core::{Result, fault::invalid};
+use holdfast_restore::client::{
+    ClientDriver, Events, ExistingPolicy, KubernetesArgs, Prepared, Request, to_json,
 };
 
 impl ClientDriver for Driver {

@@ -7,16 +7,15 @@ mod layout;
 mod session;
 mod stores;
 
-use crate::{Driver, restore::BucketRestorer};
+use crate::{Driver, config::SECTIONS, restore::BucketRestorer};
 use async_trait::async_trait;
 use holdfast_bucket_spec::{BucketConfig, Settings};
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, named},
+    config::{AnyTable, Config, named, no_section, restore_not_allowed},
     driver::{AgentDriver, RestoreRequest},
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         Work,
@@ -36,7 +35,7 @@ struct Bucket(Settings);
 impl Bucket {
     async fn session(&self, context: &JobContext, source: &SourceRef) -> Result<Session> {
         context.state.membership.check_owns(source)?;
-        self.0.check().map_err(AgentError::Invalid)?;
+        self.0.check().map_err(fault::invalid)?;
         let name = self.0.instance.as_ref().unwrap_or(&source.source);
         let section = section(&context.config, name.as_str())?;
         Ok(Session {
@@ -88,6 +87,10 @@ impl Capture for BucketCapture {
 }
 
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(Bucket(work.settings()?)))
     }
@@ -101,11 +104,11 @@ impl AgentDriver for Driver {
         };
         let section = section(&context.config, name)?;
         if !section.allow_restore {
-            return Err(AgentError::restore_not_allowed("bucket", name));
+            return Err(restore_not_allowed("bucket", name));
         }
         // A bucket may be readable by others, so a controller must not be able to choose arbitrary snapshots.
         if !context.accepts(section.restore_from.as_deref(), source) {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "[bucket.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
             )));
         }
@@ -117,6 +120,6 @@ impl AgentDriver for Driver {
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c BucketConfig> {
-    named(&config.bucket, name)
-        .ok_or_else(|| AgentError::no_section("bucket", name, "with `location` and `credentials`,"))
+    named(SECTIONS.of(config), name)
+        .ok_or_else(|| no_section("bucket", name, "with `location` and `credentials`,"))
 }

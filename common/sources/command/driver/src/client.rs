@@ -4,10 +4,8 @@ use crate::{
     Driver,
     restore::{CommandLine, CommandRestorer, Invocation},
 };
-use holdfast_restore::{
-    client::{ClientDriver, Prepared, Request, ServerArgs},
-    fault::{Result, invalid},
-};
+use holdfast_core::{Result, fault::invalid};
+use holdfast_restore::client::{ClientDriver, Prepared, Request, ServerArgs};
 
 impl ClientDriver for Driver {
     fn prepare(&self, request: &Request<'_>) -> Result<Prepared> {

@@ -2,7 +2,7 @@
 
 pub use holdfast_restore::command::*;
 
-use holdfast_core::{ErrorKind, format_size};
+use holdfast_core::{ErrorKind, fault, format_size};
 use holdfast_restore::{
     RestoreError, Result,
     files::disk_space_of,
@@ -74,7 +74,7 @@ impl Restorer for CommandRestorer {
         let process = Process::start(receiver, input.into(), false, &job.options.cancel)?;
         process.wait().map_err(|error| {
             let message = format!("{error}; it may have applied part of the data");
-            CommandError::new(error.kind, message)
+            fault::external(error.kind, message)
         })?;
         let mut report = stream.report(format!("passed {stream} to {}", receiver.label));
         report.notes.extend(stream.unread_note(input_clone));
@@ -167,7 +167,7 @@ impl CommandOutput {
                 "the restore needs {self} of temporary space, and {} is free; set TMPDIR, or `scratch` on an agent, to a larger file system",
                 format_size(space.free)
             );
-            return Err(CommandError::new(ErrorKind::NoSpace, message).into());
+            return Err(fault::external(ErrorKind::NoSpace, message).into());
         }
         Ok(dir)
     }
@@ -191,7 +191,7 @@ impl CommandOutput {
 
     fn copy(&self, job: &mut RestoreJob<'_>, output: &mut dyn Write) -> Result<()> {
         let message = "the restore was cancelled before the command was started";
-        let cancelled = || CommandError::new(ErrorKind::Interrupted, message);
+        let cancelled = || fault::external(ErrorKind::Interrupted, message);
         job.copy_file(&self.path, output, cancelled)
     }
 }

@@ -7,12 +7,11 @@ mod output;
 use crate::{Driver, restore::CommandRestorer};
 use async_trait::async_trait;
 use holdfast_command_spec::Settings;
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef, fault};
 use holdfast_engine::{
     config::commands::CommandConfig,
     driver::{AgentDriver, RestoreRequest},
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         Work,
@@ -23,7 +22,7 @@ use holdfast_engine::{
 };
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::{
-    command::{CommandError, Invocation, Process},
+    command::{Invocation, Process},
     restorer::Restorer,
 };
 use output::Output;
@@ -143,7 +142,7 @@ impl Capture for Backup {
                 self.invocation.label,
                 limit.as_secs_f64()
             );
-            return Err(CommandError::new(ErrorKind::Timeout, message).into());
+            return Err(fault::external(ErrorKind::Timeout, message).into());
         };
         let (outcome, note) = stored?;
         self.note = note;
@@ -177,14 +176,14 @@ fn restorer(context: &JobContext, source: &SourceRef, into: Option<&str>) -> Res
             });
         return Ok(CommandRestorer::testing(test_command));
     };
-    let name: Name = into.parse().map_err(AgentError::invalid)?;
+    let name: Name = into.parse().map_err(fault::invalid)?;
     let config = sections.get(&name);
     let Some((config, command_line)) = config.and_then(|config| Some((config, config.restore.as_ref()?)))
     else {
         return Err(missing_command(name.as_str(), "restore"));
     };
     if !accepts(&name, config) {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "[command.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
         )));
     }
@@ -195,8 +194,8 @@ fn restorer(context: &JobContext, source: &SourceRef, into: Option<&str>) -> Res
     }))
 }
 
-fn missing_command(name: &str, step: &str) -> AgentError {
-    AgentError::NotAllowed(format!(
+fn missing_command(name: &str, step: &str) -> Fault {
+    fault::denied(format!(
         "agent.toml has no `{step}` command in a section [command.{name}]; add it and reload the agent"
     ))
 }

@@ -2,14 +2,15 @@
 
 use crate::{
     Driver,
+    config::SECTIONS,
     restore::{self, Continuous, JobOptions, LogicalRestorer, read_base},
     source,
 };
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
+use holdfast_core::{ErrorKind, HasKind as _, Result, SnapshotId, fault};
 use holdfast_engine::{
+    config::AnyTable,
     driver::{AgentDriver, AgentUndoer, DrillTarget, RestoreRequest, scratch_name},
-    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
 };
@@ -23,6 +24,10 @@ use serde_json::{Map, Value};
 
 #[async_trait]
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::PostgresDump(work.settings()?)))
     }
@@ -35,9 +40,7 @@ impl AgentDriver for Driver {
         let (options, more_tables) = if server.is_some() && JobOptions::is_format_of(&options) {
             let options: JobOptions = parse(&options)?;
             if options.recovery.is_some() {
-                return Err(AgentError::Invalid(
-                    "the snapshot is not a physical PostgreSQL backup".into(),
-                ));
+                return Err(fault::invalid("the snapshot is not a physical PostgreSQL backup"));
             }
             (options.restore, options.more_tables)
         } else {
@@ -65,17 +68,14 @@ impl AgentDriver for Driver {
         match read_base(snapshot).await {
             // The test reports the damage as its verdict.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(true),
-            base => Ok(base.map_err(error_with_hint)?.is_some()),
+            base => Ok(base?.is_some()),
         }
     }
 
     async fn predecessor(&self, snapshot: &Snapshot) -> Result<Option<SnapshotId>> {
         match read_base(snapshot).await {
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
-            base => Ok(base
-                .map_err(error_with_hint)?
-                .flatten()
-                .and_then(|stored| stored.base.previous)),
+            base => Ok(base?.flatten().and_then(|stored| stored.base.previous)),
         }
     }
 

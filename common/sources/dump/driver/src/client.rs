@@ -8,12 +8,12 @@ use crate::{
     },
 };
 use async_trait::async_trait;
+use holdfast_core::{Result, fault::invalid};
 use holdfast_driver_postgres::restore::recovery_spec;
 use holdfast_dump::{Server, ServerConfig, table::Triggers};
 use holdfast_restore::{
     RestoreError, Snapshot,
     client::{ClientDriver, DumpArgs, Events, Prepared, Request, ServerArgs, absolute, to_json},
-    fault::{Result, invalid, lift},
     replay::{Position, Replay, ReplayOptions},
     undo::driver::Undoer,
 };
@@ -96,8 +96,7 @@ pub fn restorer(request: &Request<'_>) -> Result<DumpRestorer> {
         condition: args.condition.clone(),
         into: (is_into_server && !request.is_on_agent)
             .then(|| Server::new(&config))
-            .transpose()
-            .map_err(lift)?,
+            .transpose()?,
         bin_dirs: bin_dirs(),
     })
 }

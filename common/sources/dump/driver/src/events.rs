@@ -9,12 +9,13 @@ use crate::{
 use async_trait::async_trait;
 use holdfast_core::{StreamPosition, StreamRange, UnixMillis, exact_time};
 use holdfast_dump::changes::{Base, COMMIT_FRAME_LEN, Decoder, Entry, Item, note::Note};
+use holdfast_job::event::EventId;
 use holdfast_postgres::Lsn;
 use holdfast_restore::{
     BlobOpener, Result, Snapshot, StreamReader,
     client::StreamEvents,
     events::{
-        Event, EventId, Findings,
+        Event, Findings,
         findings::{OVERDUE, as_omission},
     },
 };

@@ -4,6 +4,7 @@
 
 mod agent;
 pub mod client;
+mod config;
 mod events;
 pub mod logical;
 mod protect;

@@ -1,12 +1,12 @@
 //! Restores of PostgreSQL tables and databases from a physical backup.
 
 use crate::restore::{JobOptions, LogicalRestorer, Physical};
+use holdfast_core::{Result, fault};
 use holdfast_driver_postgres::{
     jobs::recovery_target,
     restore::{Backup, RecoverTo, TargetAction},
 };
 use holdfast_engine::{
-    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore_job::{OpenSnapshot, journal::journal},
     sources,
@@ -28,9 +28,8 @@ pub async fn restorer(
     }
     let options: JobOptions = sources::parse(options)?;
     let restore = crate::source::restorer(context, source, server, options.restore)?;
-    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
-    let backup = backup
-        .ok_or_else(|| AgentError::Invalid("the snapshot is not a physical PostgreSQL backup".into()))?;
+    let backup = Backup::find(&opened.snapshot).await?;
+    let backup = backup.ok_or_else(|| fault::invalid("the snapshot is not a physical PostgreSQL backup"))?;
     let mut recover_to = None;
     if let Some(recovery) = options.recovery {
         let spec = RecoverySpec {

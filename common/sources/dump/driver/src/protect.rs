@@ -8,15 +8,13 @@ mod undo;
 
 use async_trait::async_trait;
 use clap::Args;
+use holdfast_core::Result;
 use holdfast_driver_postgres::PostgresArgs;
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        Service,
-        host::{Host, LocalHost},
-        plan::Plan,
-        selector,
-    },
+use holdfast_engine::setup::protect::{
+    Service,
+    host::{Host, LocalHost},
+    plan::Plan,
+    selector,
 };
 use holdfast_postgres_spec::KIND as SUBCOMMAND;
 use saved::{Remote, Saved};

@@ -205,8 +205,8 @@ impl Restorer for DumpRestorer {
 
 /// In a test restore, an error that this host does not explain shows that the backup is unusable.
 fn blame_dump(error: RestoreError) -> RestoreError {
-    match error {
-        RestoreError::Dump(error) => error.blaming_dump().into(),
-        error => error,
+    match error.downcast::<DumpError>() {
+        Some(cause) => cause.clone().blaming_dump().into(),
+        None => error,
     }
 }

@@ -1,6 +1,6 @@
 //! Discovery and `protect`.
 
-use crate::{Driver, KIND, protect::ProtectArgs};
+use crate::{Driver, KIND, config::SECTIONS, protect::ProtectArgs};
 use holdfast_core::{Name, SourceRef};
 use holdfast_dump::{Content, Server, Settings};
 use holdfast_engine::{
@@ -19,7 +19,7 @@ impl SetupDriver for Driver {
             .into_iter()
             .filter_map(|(name, settings)| {
                 let instance = settings.instance.as_ref().unwrap_or(&name.source);
-                let section = host.config.postgres_dump.get(instance)?;
+                let section = SECTIONS.of(&host.config).get(instance)?;
                 let filters = [
                     settings.databases,
                     settings.exclude_databases,
@@ -45,6 +45,6 @@ impl SetupDriver for Driver {
     }
 
     fn has_section(&self, config: &Config, name: &Name) -> bool {
-        config.postgres_dump.contains_key(name)
+        SECTIONS.of(config).contains_key(name)
     }
 }

@@ -18,11 +18,14 @@ pub use holdfast_driver_postgres::source::slot_name;
 pub(crate) use host::DumpHost;
 pub(crate) use slot::try_slot;
 
-use crate::restore::{DumpRestorer, Options, bin_dirs};
+use crate::{
+    config::SECTIONS,
+    restore::{DumpRestorer, Options, bin_dirs},
+};
 use async_trait::async_trait;
 use bases::{Exporter, FinishedBase};
 use follower::DumpFollower;
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{Fault, Result, SnapshotId, SourceRef, UnixMillis, fault};
 use holdfast_driver_postgres::source::hosts::Hosts;
 use holdfast_dump::{
     Client, Server, ServerConfig, Settings,
@@ -31,9 +34,8 @@ use holdfast_dump::{
 };
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, named},
+    config::{Config, named, no_section, restore_not_allowed},
     engine::{self, Outcome, StreamWriter},
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         Follower, finding, findings,
@@ -193,7 +195,7 @@ impl Backup {
         let base = base.ok();
         streams.stream(
             BASE_PATH,
-            &serde_json::to_vec(&base.as_ref().map(|base| &base.stored)).map_err(AgentError::internal)?[..],
+            &serde_json::to_vec(&base.as_ref().map(|base| &base.stored)).map_err(fault::internal)?[..],
         )?;
         Ok((written, base))
     }
@@ -213,8 +215,8 @@ impl Capture for Backup {
         let backup = self.clone();
         let written = writer.streams(move |streams| backup.write(streams, previous));
         // The controllers repeat an interrupted backup, with growing pauses.
-        let retry = |error: AgentError| match error.to_string() {
-            message if Plan::has_yielded(&message) => AgentError::Interrupted(message),
+        let retry = |error: Fault| match error.to_string() {
+            message if Plan::has_yielded(&message) => fault::interrupted(message),
             _ => error,
         };
         let (mut outcome, ((notes, closed_databases, archives), base)) = written.await.map_err(retry)?;
@@ -269,19 +271,19 @@ pub fn restorer(
     // A restore runs the dump's SQL, so a controller must not be able to choose arbitrary snapshots.
     let accepts_source = |section: &ServerConfig| context.accepts(section.restore_from.as_deref(), source);
     let target_server = server.map(|name| match section(config, name)? {
-        section if section.allow_restore && !accepts_source(section) => Err(AgentError::NotAllowed(format!(
+        section if section.allow_restore && !accepts_source(section) => Err(fault::denied(format!(
             "[postgres_dump.{name}] does not accept backups of {source}; add it to `restore_from` in agent.toml and reload the agent"
         ))),
         section if section.allow_restore => Ok(Server::new(section)?),
-        _ => Err(AgentError::restore_not_allowed("postgres_dump", name)),
+        _ => Err(restore_not_allowed("postgres_dump", name)),
     });
     let mut target_server = target_server.transpose()?;
     // The section's database is only for the initial connection. A table is restored into its original database.
     if let (Some(server), Some(_)) = (&mut target_server, &options.table) {
         server.database = None;
     }
-    let configured_bin_dirs = config
-        .postgres_dump
+    let configured_bin_dirs = SECTIONS
+        .of(config)
         .values()
         .filter_map(|section| section.bin_dir.clone());
     Ok(DumpRestorer {
@@ -293,7 +295,6 @@ pub fn restorer(
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ServerConfig> {
-    named(&config.postgres_dump, name).ok_or_else(|| {
-        AgentError::no_section("postgres_dump", name, "with connection = \"host=HOST user=ROLE\"")
-    })
+    named(SECTIONS.of(config), name)
+        .ok_or_else(|| no_section("postgres_dump", name, "with connection = \"host=HOST user=ROLE\""))
 }

@@ -19,8 +19,9 @@ pub use target::Target;
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, Stop};
 use holdfast_dump::{
     DumpError,
-    undo::{Capture, Changes, Choices, Options, Outcome, Run},
+    undo::{Capture, Changes, Choices, Options, Run},
 };
+use holdfast_job::undo::Outcome;
 use holdfast_restore::{
     BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop,
     restorer::RestoreJob, undo::Phase,

@@ -3,10 +3,10 @@
 use super::{
     catalog::Column,
     merge::{Change, elements, invalid_row},
-    outcome::EXAMPLES_MAX,
     read,
 };
 use crate::{DumpError, Result, sql::literal};
+use holdfast_job::undo::EXAMPLES_MAX;
 use std::{
     collections::BTreeSet,
     io::{BufRead, Write},

@@ -5,12 +5,12 @@ use super::{
     catalog::Column,
     marker,
     merge::Change,
-    outcome::{EXAMPLES_MAX, Item, Outcome},
     read::{self, SETTINGS},
     schema::{self, Lost, Script},
 };
 use crate::{Client, DumpError, Result, side_effects, sql::literal};
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{File, OpenOptions},

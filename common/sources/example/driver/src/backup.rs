@@ -1,15 +1,15 @@
 //! Stores the file in a snapshot, with its length as the position in the stream.
 
 use crate::{
-    DATA_PATH, KIND, POSITION_PATH,
+    DATA_PATH, POSITION_PATH,
+    config::SECTIONS,
     follower::{FileFollower, Followed, open},
 };
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{Capture, Follower, SnapshotWriter, SourceKind},
 };
@@ -24,7 +24,7 @@ pub(crate) struct Source(pub Settings);
 impl SourceKind for Source {
     async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
         let name = self.0.instance.as_ref().unwrap_or(&source.source);
-        let Section { path } = context.config.section(KIND, name.as_str())?;
+        let Section { path } = SECTIONS.section(&context.config, name.as_str())?.clone();
         Ok(Box::new(FileCapture {
             path,
             is_continuous: self.0.continuous,
@@ -64,9 +64,7 @@ impl Capture for FileCapture {
             streams.stream(DATA_PATH, &mut content)?;
             // The engine takes end of file as success.
             if content.limit() > 0 {
-                return Err(AgentError::Invalid(
-                    "the file was truncated during the backup".into(),
-                ));
+                return Err(fault::invalid("the file was truncated during the backup"));
             }
             position_json.map_or(Ok(()), |json| streams.stream(POSITION_PATH, json.as_bytes()))
         });

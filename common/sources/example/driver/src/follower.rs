@@ -1,15 +1,15 @@
 //! Copies appended bytes to the journal. The cursor is the file's inode number, so a replaced file begins a new stream.
 
+use crate::config::SECTIONS;
 use async_trait::async_trait;
-use holdfast_core::{StreamId, StreamPosition};
+use holdfast_core::{Result, StreamId, StreamPosition, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{APPEND_MAX, WriterOptions},
     sources::Follower,
 };
-use holdfast_example_spec::{KIND, Section, Settings};
+use holdfast_example_spec::{Section, Settings};
 use std::{
     fs::{File, Metadata},
     os::unix::fs::{FileExt as _, MetadataExt as _},
@@ -29,7 +29,7 @@ pub(crate) struct FileFollower(pub Settings);
 impl Follower for FileFollower {
     async fn run(&self, context: &FollowerContext) -> Result<()> {
         let name = self.0.instance.as_ref().unwrap_or(&context.source.source);
-        let Section { path } = context.config.section(KIND, name.as_str())?;
+        let Section { path } = SECTIONS.section(&context.config, name.as_str())?.clone();
         context
             .stop
             .run_until_cancelled(follow(context, path))
@@ -87,8 +87,8 @@ async fn follow(context: &FollowerContext, path: PathBuf) -> Result<()> {
 }
 
 pub(crate) fn open(path: &Path) -> Result<(File, Metadata)> {
-    let file = File::open(path).map_err(AgentError::io("open", path))?;
-    let metadata = file.metadata().map_err(AgentError::io("examine", path))?;
+    let file = File::open(path).map_err(fault::io_at("open", path))?;
+    let metadata = file.metadata().map_err(fault::io_at("examine", path))?;
     Ok((file, metadata))
 }
 
@@ -96,13 +96,11 @@ pub(crate) fn open(path: &Path) -> Result<(File, Metadata)> {
 fn read_appended(path: &Path, inode: u64, offset: u64) -> Result<Vec<u8>> {
     let (file, metadata) = open(path)?;
     if metadata.ino() != inode || metadata.len() < offset {
-        return Err(AgentError::Interrupted(
-            "the file was replaced or truncated".into(),
-        ));
+        return Err(fault::interrupted("the file was replaced or truncated"));
     }
     let mut bytes = vec![0; (metadata.len() - offset).min(APPEND_MAX as u64) as usize];
     file.read_exact_at(&mut bytes, offset)
-        .map_err(AgentError::io("read", path))?;
+        .map_err(fault::io_at("read", path))?;
     Ok(bytes)
 }
 

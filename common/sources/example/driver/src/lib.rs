@@ -3,22 +3,24 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod config;
 mod follower;
 mod restore;
 
 pub use holdfast_example_spec::KIND;
 
+use crate::config::SECTIONS;
 use async_trait::async_trait;
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
+    config::AnyTable,
     driver::{AgentDriver, RestoreRequest},
-    error::Result,
     setup::SetupDriver,
     sources::{SourceKind, Work, parse},
 };
 use holdfast_restore::{
     RestoreError, Snapshot,
     client::{ClientDriver, Prepared, Request, to_json},
-    fault,
     replay::{Position, Replay},
     restorer::Restorer,
 };
@@ -33,6 +35,10 @@ const POSITION_PATH: &str = "/example/position.json";
 pub struct Driver;
 
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(backup::Source(work.settings()?)))
     }
@@ -47,7 +53,7 @@ impl AgentDriver for Driver {
 }
 
 impl ClientDriver for Driver {
-    fn prepare(&self, request: &Request<'_>) -> fault::Result<Prepared> {
+    fn prepare(&self, request: &Request<'_>) -> holdfast_core::Result<Prepared> {
         request.server.reject_for_files()?;
         request.reject_database_options(KIND)?;
         if request.start {

@@ -6,7 +6,7 @@
 use holdfast_core::Name;
 use holdfast_kind::{
     Descriptor,
-    document::{self, Document, Input, Narrowing, Setting, SourceSettings},
+    document::{Document, Input, Narrowing, Setting, SourceSettings},
     protect::Protect,
     restore::{Console, Help, Method, Restore, Target},
     snapshots::{Content, Snapshots},
@@ -29,7 +29,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
             )
             .field(Input::Flag, "Store every append", ""),
         ],
-        check_section: Some(|json| document::section::<Section>(json)?.check()),
+
         ..Document::DEFAULT
     },
     snapshots: Snapshots {
@@ -79,7 +79,7 @@ impl SourceSettings for Settings {
 }
 
 /// An `[example.NAME]` section of `agent.toml`.
-#[derive(Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Section {
     /// The file. It may grow or be replaced, but its existing bytes must not change.
@@ -87,7 +87,7 @@ pub struct Section {
 }
 
 impl Section {
-    fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), String> {
         if self.path.is_relative() {
             return Err("`path` must be absolute".into());
         }

@@ -7,8 +7,8 @@ mod repeat;
 use crate::KIND;
 use async_trait::async_trait;
 use clap::Args;
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
-    error::{AgentError, Result},
     selection::Selection,
     setup::protect::{
         Service,
@@ -92,7 +92,7 @@ impl FilesArgs {
             ..FilesSpec::default()
         };
         if let Some(missing) = Selection::open(&spec, paths, &[])?.missing.pop() {
-            return Err(AgentError::io("open", &missing.path)(missing.reason));
+            return Err(fault::io_at("open", &missing.path)(missing.reason));
         }
         for (kind, driver) in host.setups {
             for dir in driver.live_directories() {

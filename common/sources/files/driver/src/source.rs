@@ -8,12 +8,11 @@ pub use lost::record_missing;
 
 use crate::Driver;
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef};
 use holdfast_engine::{
     blocking::blocking,
     driver::AgentDriver,
     engine::{self, Outcome},
-    error::Result,
     job_context::JobContext,
     selection::Selection,
     sources::{

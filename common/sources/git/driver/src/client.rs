@@ -7,10 +7,10 @@ use crate::{
         manifest::{self, Manifest},
     },
 };
+use holdfast_core::{Result, fault::invalid};
 use holdfast_restore::{
     BlobOpener, RestoreError, Snapshot,
     client::{ClientDriver, Location, Place, Prepared, Request, temporary_dir, to_json},
-    fault::{Result, invalid},
 };
 
 impl ClientDriver for Driver {

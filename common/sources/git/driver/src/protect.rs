@@ -7,16 +7,14 @@ use crate::{
 };
 use async_trait::async_trait;
 use clap::Args;
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        Service,
-        host::{Host, LocalHost},
-        paths,
-        plan::Plan,
-        registrar::SourceData,
-        selector,
-    },
+use holdfast_core::Result;
+use holdfast_engine::setup::protect::{
+    Service,
+    host::{Host, LocalHost},
+    paths,
+    plan::Plan,
+    registrar::SourceData,
+    selector,
 };
 use std::path::PathBuf;
 

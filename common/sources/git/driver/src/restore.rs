@@ -10,7 +10,7 @@ mod work_copy;
 pub use holdfast_git_spec::{KIND, Settings};
 pub use program::Git;
 
-use holdfast_core::{ErrorKind, HasKind as _, escape};
+use holdfast_core::{ErrorKind, HasKind as _, escape, fault};
 use holdfast_restore::{
     RestoreError, Result,
     owned_dir::Dir,
@@ -232,8 +232,5 @@ fn count_of_repositories(count: usize) -> String {
 }
 
 fn error(kind: ErrorKind, message: impl Into<String>) -> RestoreError {
-    RestoreError::Git {
-        kind,
-        message: message.into(),
-    }
+    RestoreError::from(fault::external(kind, message.into()))
 }

@@ -2,9 +2,8 @@
 
 use crate::{Driver, KIND, detect, protect::GitArgs};
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef};
 use holdfast_engine::{
-    error::Result,
     selection::open_allowed,
     setup::{
         SetupDriver,

@@ -8,17 +8,17 @@ mod mirror;
 
 use crate::{
     Driver,
+    config::{RemoteConfig, SECTIONS},
     restore::{self as git, GitRestorer},
 };
 use async_trait::async_trait;
 use discover::Inventory;
-use holdfast_core::{Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{Name, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
-    config::git::RemoteConfig,
+    config::{AnyTable, no_section},
     driver::{AgentDriver, RestoreRequest},
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         Work,
@@ -49,10 +49,10 @@ struct GitCapture {
 impl Git {
     fn capture(&self, context: &JobContext, source: &SourceRef) -> Result<GitCapture> {
         context.state.membership.check_owns(source)?;
-        self.0.check().map_err(AgentError::Invalid)?;
-        let remote = |name: &Name| match context.config.git.get(name) {
+        self.0.check().map_err(fault::invalid)?;
+        let remote = |name: &Name| match SECTIONS.of(&context.config).get(name) {
             Some(remote) => Ok((name.clone(), remote.clone())),
-            None => Err(AgentError::no_section("git", name, "with the repository's url")),
+            None => Err(no_section("git", name, "with the repository's url")),
         };
         Ok(GitCapture {
             settings: self.0.clone(),
@@ -108,7 +108,7 @@ pub fn find_problems(roots: &[String], allow: &[PathBuf], state_dir: &Path) -> R
         roots: roots.to_vec(),
         ..Settings::default()
     };
-    settings.check().map_err(AgentError::Invalid)?;
+    settings.check().map_err(fault::invalid)?;
     let inventory = Inventory::of_roots(&settings, allow, state_dir, &false.into())?;
     Ok(inventory.all_problems().take(LISTED_PROBLEMS_MAX).collect())
 }
@@ -140,6 +140,10 @@ impl Capture for GitCapture {
 }
 
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(Git(work.settings()?)))
     }
@@ -148,8 +152,8 @@ impl AgentDriver for Driver {
         let mut restorer: GitRestorer = parse(request.options)?;
         restorer.temporary_dir.clone_from(&request.context.config.scratch);
         match request.server {
-            Some(_) => Err(AgentError::Invalid(
-                "a Git snapshot can only be restored to a directory".into(),
+            Some(_) => Err(fault::invalid(
+                "a Git snapshot can only be restored to a directory",
             )),
             None => Ok(Some(Box::new(restorer))),
         }

@@ -1,11 +1,11 @@
 //! The jobs of an agent.
 
-use crate::{Driver, source};
+use crate::{Driver, config::SECTIONS, source};
 use async_trait::async_trait;
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault};
 use holdfast_engine::{
+    config::AnyTable,
     driver::{AgentDriver, DrillTarget, RestoreRequest},
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
 };
@@ -14,6 +14,10 @@ use holdfast_restore::{Snapshot, restorer::Restorer};
 
 #[async_trait]
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::Kubernetes(work.settings()?)))
     }
@@ -30,7 +34,7 @@ impl AgentDriver for Driver {
         snapshot: &Snapshot,
         work: &DrillRestoreWork,
     ) -> Result<DrillTarget> {
-        let plan = work.plan.parse::<Name>().map_err(AgentError::invalid)?;
+        let plan = work.plan.parse::<Name>().map_err(fault::invalid)?;
         let restorer =
             source::drill::restorer(context, &snapshot.root().clear.source, &plan, &work.options).await?;
         Ok(restorer.map_or(DrillTarget::Directory, |restorer| {

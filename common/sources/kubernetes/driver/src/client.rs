@@ -1,13 +1,16 @@
 //! Translates command-line options into a restore into a Kubernetes cluster.
 
 use crate::{Driver, restore::KubernetesRestorer};
+use holdfast_core::{
+    Result,
+    fault::{invalid, io},
+};
 use holdfast_kubernetes::{
     ClusterConfig,
     restore::{Audience, Existing, Options},
 };
-use holdfast_restore::{
-    client::{ClientDriver, ExistingPolicy, KubernetesArgs, Prepared, Request, ServerArgs, to_json},
-    fault::{Result, invalid, io, lift},
+use holdfast_restore::client::{
+    ClientDriver, ExistingPolicy, KubernetesArgs, Prepared, Request, ServerArgs, to_json,
 };
 use std::collections::BTreeMap;
 
@@ -79,6 +82,6 @@ fn options(args: &KubernetesArgs, server_args: &ServerArgs) -> Result<Options> {
         helper_image: args.helper_image.clone(),
         drill: None,
     };
-    options.check().map_err(lift)?;
+    options.check()?;
     Ok(options)
 }

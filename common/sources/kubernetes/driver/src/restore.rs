@@ -1,8 +1,8 @@
 //! Restores a Kubernetes snapshot into a cluster. The objects and files are read from the snapshot and never written to disk.
 
-use holdfast_core::HasKind as _;
+use holdfast_core::{Fault, HasKind as _, fault};
 use holdfast_kubernetes::{
-    Client, ClusterConfig, KubeError,
+    Client, ClusterConfig,
     layout::{FILE_MAX, OBJECTS_MAX, ROOT},
     restore::{self, Audience, Files, Options},
 };
@@ -99,7 +99,7 @@ impl<'f, 'j> SnapshotFiles<'f, 'j> {
     fn add(&mut self, path: String, kind: EntryKind, depth: usize) -> Result<()> {
         let unexpected = || RestoreError::BadTree("it does not have the layout of a Kubernetes snapshot");
         if self.job.options.cancel.load(Ordering::Relaxed) {
-            return Err(KubeError::cancelled().into());
+            return Err(fault::cancelled().into());
         }
         match kind {
             EntryKind::File {
@@ -141,9 +141,9 @@ impl Files for SnapshotFiles<'_, '_> {
         &self.paths
     }
 
-    fn read(&mut self, index: usize) -> holdfast_kubernetes::Result<Vec<u8>> {
+    fn read(&mut self, index: usize) -> holdfast_core::Result<Vec<u8>> {
         if self.job.options.cancel.load(Ordering::Relaxed) {
-            return Err(KubeError::cancelled());
+            return Err(fault::cancelled());
         }
         let (chunks, is_counted) = &mut self.contents[index];
         let (mut content, mut raw) = (Vec::new(), Vec::new());
@@ -165,7 +165,7 @@ impl Files for SnapshotFiles<'_, '_> {
         self.job.snapshot.root().clear.snapshot.to_string()
     }
 
-    fn inspect_tree(&mut self, path: &str) -> holdfast_kubernetes::Result<restore::Tree> {
+    fn inspect_tree(&mut self, path: &str) -> holdfast_core::Result<restore::Tree> {
         let job = &mut *self.job;
         let top = job
             .snapshot
@@ -200,18 +200,18 @@ impl Files for SnapshotFiles<'_, '_> {
         })
     }
 
-    fn write_archive(&mut self, path: &str, out: &mut dyn Write) -> holdfast_kubernetes::Result<()> {
+    fn write_archive(&mut self, path: &str, out: &mut dyn Write) -> holdfast_core::Result<()> {
         let (snapshot, options) = (&self.job.snapshot, &self.job.options);
         let mut out = UntilCancelled(out, &options.cancel);
         match snapshot.write_exact_tar(self.job.opener, path.as_bytes(), &options.progress, &mut out) {
-            Err(_) if options.cancel.load(Ordering::Relaxed) => Err(KubeError::cancelled()),
+            Err(_) if options.cancel.load(Ordering::Relaxed) => Err(fault::cancelled()),
             written => written.map_err(pass_on),
         }
     }
 }
 
-fn pass_on(error: RestoreError) -> KubeError {
-    KubeError::new(error.kind(), error.to_string())
+fn pass_on(error: RestoreError) -> Fault {
+    fault::external(error.kind(), error.to_string())
 }
 
 /// Fails once the flag is set.

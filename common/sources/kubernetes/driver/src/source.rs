@@ -5,15 +5,14 @@ mod claims;
 mod directory;
 pub mod drill;
 
-use crate::restore::KubernetesRestorer;
+use crate::{config::SECTIONS, restore::KubernetesRestorer};
 use async_trait::async_trait;
 use claims::Claims;
-use holdfast_core::{SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{Fault, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, named},
+    config::{Config, named, no_section, restore_not_allowed},
     engine::{self, Outcome, StreamWriter, TreeWriter},
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         finding,
@@ -22,7 +21,7 @@ use holdfast_engine::{
     },
 };
 use holdfast_kubernetes::{
-    Client, ClusterConfig, KubeError, Settings,
+    Client, ClusterConfig, Settings,
     backup::{self, Sink, Summary},
     claims::Records,
     layout::ROOT,
@@ -149,15 +148,15 @@ struct TreeSink<'t, 'w> {
     tree: TreeWriter<'t, 'w>,
     /// The engine's error. `Sink` cannot return it, but it determines whether the job is retried, so it is saved here
     /// and passed on unchanged.
-    error: Option<AgentError>,
+    error: Option<Fault>,
 }
 
 impl Sink for TreeSink<'_, '_> {
-    fn add(&mut self, path: String, content: Vec<u8>, modified: i64) -> holdfast_kubernetes::Result<()> {
+    fn add(&mut self, path: String, content: Vec<u8>, modified: i64) -> holdfast_core::Result<()> {
         self.tree.add(path, content, modified).map_err(|error| {
             self.error = Some(error);
             // A placeholder that stops the backup. `Backup::write` replaces it with the saved error.
-            KubeError::cancelled()
+            fault::cancelled()
         })
     }
 
@@ -257,7 +256,7 @@ pub(super) fn restorer(
     options: Options,
 ) -> Result<KubernetesRestorer> {
     let into = cluster.map(|name| match section(&context.config, name)? {
-        section if !section.allow_restore => Err(AgentError::restore_not_allowed("kubernetes", name)),
+        section if !section.allow_restore => Err(restore_not_allowed("kubernetes", name)),
         section => check_accepts(context, source, name, section).map(|()| section.clone()),
     });
     Ok(KubernetesRestorer {
@@ -277,12 +276,12 @@ fn check_accepts(
     if context.accepts(section.restore_from.as_deref(), source) {
         return Ok(());
     }
-    Err(AgentError::NotAllowed(format!(
+    Err(fault::denied(format!(
         "[kubernetes.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
     )))
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
-    named(&config.kubernetes, name)
-        .ok_or_else(|| AgentError::no_section("kubernetes", name, "with kubeconfig = \"/PATH\""))
+    named(SECTIONS.of(config), name)
+        .ok_or_else(|| no_section("kubernetes", name, "with kubeconfig = \"/PATH\""))
 }

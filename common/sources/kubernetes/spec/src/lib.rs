@@ -2,10 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-mod error;
 mod settings;
 
-pub use error::KubeError;
 pub use settings::{
     CLAIMS, ClaimSettings, ClusterResources, Settings, check_namespace, check_pattern, matches, matches_any,
 };

@@ -2,8 +2,7 @@
 
 mod other_nodes;
 
-use crate::KubeError;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Fault, Name, SourceRef, fault};
 use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -86,7 +85,7 @@ pub enum ClusterResources {
 
 impl Settings {
     /// Checks the names and patterns.
-    pub fn check(&self) -> Result<(), KubeError> {
+    pub fn check(&self) -> Result<(), Fault> {
         for namespace in self.namespaces.iter().chain(&self.exclude_namespaces) {
             check_namespace(namespace)?;
         }
@@ -95,7 +94,7 @@ impl Settings {
             if matches_any(&self.exclude_resources, CLAIMS)
                 || !(self.resources.is_empty() || matches_any(&self.resources, CLAIMS))
             {
-                return Err(KubeError::invalid(format!(
+                return Err(fault::invalid(format!(
                     "`claims` needs the resource {CLAIMS}, which the source omits"
                 )));
             }
@@ -135,13 +134,13 @@ pub struct ClaimSettings {
 }
 
 impl ClaimSettings {
-    fn check(&self) -> Result<(), KubeError> {
+    fn check(&self) -> Result<(), Fault> {
         match self
             .exclude
             .iter()
             .find(|pattern| pattern.split('/').count() != 2)
         {
-            Some(pattern) => Err(KubeError::invalid(format!(
+            Some(pattern) => Err(fault::invalid(format!(
                 "`claims.exclude` takes NAMESPACE/NAME, not {pattern:?}"
             ))),
             None => Ok(()),
@@ -160,17 +159,15 @@ impl ClaimSettings {
 }
 
 /// Validates the name of a namespace.
-pub fn check_namespace(name: &str) -> Result<(), KubeError> {
+pub fn check_namespace(name: &str) -> Result<(), Fault> {
     if name.len() <= NAMESPACE_LEN_MAX && is_label(name) {
         return Ok(());
     }
-    Err(KubeError::invalid(format!(
-        "{name:?} is not a valid namespace name"
-    )))
+    Err(fault::invalid(format!("{name:?} is not a valid namespace name")))
 }
 
 /// Validates a pattern of resources.
-pub fn check_pattern(pattern: &str) -> Result<(), KubeError> {
+pub fn check_pattern(pattern: &str) -> Result<(), Fault> {
     if pattern
         .strip_prefix("*.")
         .unwrap_or(pattern)
@@ -179,7 +176,7 @@ pub fn check_pattern(pattern: &str) -> Result<(), KubeError> {
     {
         return Ok(());
     }
-    Err(KubeError::invalid(format!(
+    Err(fault::invalid(format!(
         "{pattern:?} is not a valid resource; use a lower-case plural such as secrets, deployments.apps or *.example.com"
     )))
 }

@@ -2,11 +2,11 @@
 
 use super::PodRef;
 use crate::{
-    Client, KubeError, Result,
+    Client,
     client::Command,
     object::{items, text},
 };
-use holdfast_core::{ErrorKind, HasKind as _, escape};
+use holdfast_core::{ErrorKind, HasKind as _, Result, escape, fault};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
@@ -94,7 +94,7 @@ impl Hook {
             None if suffix.parse::<u32>().is_ok() => ErrorKind::Conflict,
             _ => ErrorKind::NotFound,
         };
-        Err(KubeError::new(kind, "the Pod was deleted"))
+        Err(fault::external(kind, "the Pod was deleted"))
     }
 
     fn run(&self, client: &Client, annotation: &str, text: Option<&str>, timeout: Duration) -> Result<()> {
@@ -118,13 +118,13 @@ impl Hook {
         let (kind, reason) = match exit {
             Ok(exit) if exit.code == 0 => return Ok(()),
             Ok(exit) => (ErrorKind::Io, format!("it exited with status {}", exit.code)),
-            Err(error) if matches!(error.kind(), ErrorKind::Io | ErrorKind::Timeout) => {
+            Err(error) if matches!(error.kind, ErrorKind::Io | ErrorKind::Timeout) => {
                 (ErrorKind::Timeout, error.to_string())
             }
-            Err(error) => (error.kind(), error.to_string()),
+            Err(error) => (error.kind, error.to_string()),
         };
         let container = escape(&self.container);
-        Err(KubeError::new(
+        Err(fault::external(
             kind,
             format!(
                 "the hook {annotation} failed in container {container} of Pod {}: {reason}",

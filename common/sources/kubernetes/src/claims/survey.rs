@@ -4,11 +4,11 @@ use super::{
     ClaimSettings, Hook, INCOMPLETE, Location, Record, Records, STORED_MAX, User, assign::assign, used_by,
 };
 use crate::{
-    Client, KubeError, Result, Settings,
+    Client, Settings,
     layout::Gap,
     object::{self, CLAIMS, Identity, PODS, VOLUMES, encode, items, text},
 };
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::{ErrorKind, Result, escape, fault};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{
@@ -161,7 +161,7 @@ impl Survey {
                 "`claims.other_nodes` names {}, which is this agent's own node",
                 escape(node)
             );
-            return Err(KubeError::invalid(message));
+            return Err(fault::invalid(message));
         }
         let covered: BTreeSet<&str> = claims
             .other_nodes
@@ -246,7 +246,7 @@ impl Survey {
         if survey.local.len() > STORED_MAX {
             let message =
                 format!("the source has more than {STORED_MAX} claims on this node; split it by namespace");
-            return Err(KubeError::new(ErrorKind::TooLarge, message));
+            return Err(fault::external(ErrorKind::TooLarge, message));
         }
         Ok(survey)
     }

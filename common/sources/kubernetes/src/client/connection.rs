@@ -6,8 +6,8 @@
 mod exec;
 
 use super::{Exit, Input, POLL_INTERVAL, Transport};
-use crate::{ClusterConfig, KubeError, Result};
-use holdfast_core::ErrorKind;
+use crate::ClusterConfig;
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use http_body::Body as _;
 use kube::{
     Config,
@@ -46,13 +46,13 @@ pub(super) fn open(cluster: &ClusterConfig, cancel: Arc<AtomicBool>) -> Result<B
     let mut config = match &cluster.kubeconfig {
         Some(path) => from_file(path, cluster.context.as_deref())?,
         None => Config::incluster()
-            .map_err(|error| KubeError::invalid(format!("cannot use the Pod's service account: {error}")))?,
+            .map_err(|error| fault::invalid(format!("cannot use the Pod's service account: {error}")))?,
     };
     // The library would retry an unavailable API for minutes.
     config.default_retry = false;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| KubeError::new(ErrorKind::Io, format!("cannot start a runtime: {error}")))?;
+    let runtime = runtime
+        .map_err(|error| fault::external(ErrorKind::Io, format!("cannot start a runtime: {error}")))?;
     // This can run a credential plugin, which blocks.
     let connecting =
         runtime.spawn_blocking(move || kube::Client::try_from(config).map_err(|error| explain(&error)));
@@ -61,14 +61,14 @@ pub(super) fn open(cluster: &ClusterConfig, cancel: Arc<AtomicBool>) -> Result<B
         cancel,
     };
     let client = executor.run(async {
-        let failed = |_| KubeError::new(ErrorKind::Internal, "cannot create the Kubernetes client");
+        let failed = |_| fault::external(ErrorKind::Internal, "cannot create the Kubernetes client");
         connecting.await.map_err(failed)?
     })?;
     Ok(Box::new(Connection { client, executor }))
 }
 
 fn from_file(path: &Path, context: Option<&str>) -> Result<Config> {
-    let invalid = |why: &str| KubeError::invalid(format!("cannot use kubeconfig {}: {why}", path.display()));
+    let invalid = |why: &str| fault::invalid(format!("cannot use kubeconfig {}: {why}", path.display()));
     let describe = |error: KubeconfigError| match error {
         KubeconfigError::ReadConfig(cause, _) => invalid(&cause.to_string()),
         KubeconfigError::Parse(_) => invalid("it is not a valid kubeconfig file"),
@@ -112,7 +112,7 @@ impl Transport for Connection {
             .header("content-type", content_type)
             .header("user-agent", "holdfast")
             .body(Body::from(body))
-            .map_err(|error| KubeError::invalid(format!("cannot build a request: {error}")))?;
+            .map_err(|error| fault::invalid(format!("cannot build a request: {error}")))?;
         self.executor.run(async {
             let response = self.client.send(request).await.map_err(|error| explain(&error))?;
             let (code, mut body, mut bytes) = (response.status().as_u16(), response.into_body(), Vec::new());
@@ -125,7 +125,7 @@ impl Transport for Connection {
                     .unwrap_or_default();
                 if bytes.len() + data.len() > max {
                     let message = format!("the response exceeds {} MiB", max >> 20);
-                    return Err(KubeError::new(ErrorKind::TooLarge, message));
+                    return Err(fault::external(ErrorKind::TooLarge, message));
                 }
                 bytes.extend_from_slice(&data);
             }
@@ -143,7 +143,7 @@ impl Executor {
         let message = "the Kubernetes API server or the credential plugin did not respond in time";
         self.run_within(
             REQUEST_TIMEOUT,
-            || KubeError::new(ErrorKind::Timeout, message),
+            || fault::external(ErrorKind::Timeout, message),
             future,
         )
     }
@@ -151,10 +151,10 @@ impl Executor {
     fn run_within<T>(
         &self,
         timeout: Duration,
-        too_slow: impl FnOnce() -> KubeError,
+        too_slow: impl FnOnce() -> Fault,
         future: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let runtime = self.runtime.as_ref().ok_or_else(KubeError::cancelled)?;
+        let runtime = self.runtime.as_ref().ok_or_else(fault::cancelled)?;
         let guarded = async {
             let (mut future, started) = (pin!(future), Instant::now());
             while !self.cancel.load(Ordering::Relaxed) {
@@ -165,7 +165,7 @@ impl Executor {
                     return Err(too_slow());
                 }
             }
-            Err(KubeError::cancelled())
+            Err(fault::cancelled())
         };
         tracing::dispatcher::with_default(&tracing::Dispatch::none(), || runtime.block_on(guarded))
     }
@@ -180,24 +180,24 @@ impl Drop for Executor {
     }
 }
 
-fn explain(error: &kube::Error) -> KubeError {
+fn explain(error: &kube::Error) -> Fault {
     let first: &(dyn Error + 'static) = error;
     let causes = || std::iter::successors(Some(first), |&cause| cause.source()).take(CAUSES_MAX);
     if matches!(error, kube::Error::Auth(_)) || causes().any(|cause| cause.is::<kube::client::AuthError>()) {
         let message =
             "cannot obtain Kubernetes credentials; check the kubeconfig's token file or credential plugin";
-        return KubeError::new(ErrorKind::Denied, message);
+        return fault::external(ErrorKind::Denied, message);
     }
     match error {
         kube::Error::HyperError(_) | kube::Error::Service(_) => {
             let cause = causes().find_map(|cause| cause.downcast_ref::<std::io::Error>());
             let cause = cause.map_or_else(|| "it was closed".into(), ToString::to_string);
             let message = format!("the connection to the Kubernetes API server failed: {cause}");
-            KubeError::new(ErrorKind::Unavailable, message)
+            fault::external(ErrorKind::Unavailable, message)
         }
         kube::Error::ProxyProtocolDisabled { .. } | kube::Error::ProxyProtocolUnsupported { .. } => {
-            KubeError::unsupported("a proxy to the Kubernetes API server is not supported")
+            fault::unsupported("a proxy to the Kubernetes API server is not supported")
         }
-        _ => KubeError::invalid("the kubeconfig's certificates, client key or TLS settings are unusable"),
+        _ => fault::invalid("the kubeconfig's certificates, client key or TLS settings are unusable"),
     }
 }

@@ -15,11 +15,11 @@ use super::{
     writer::{Action, Writer, is_default_account},
 };
 use crate::{
-    Client, KubeError, Result,
+    Client,
     error::{Failure, Outcome},
     object::{self, CLAIMS, DEFINITIONS, Identity, VOLUMES},
 };
-use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_core::{ErrorKind, HasKind as _, Result, count_of, fault};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
@@ -48,7 +48,7 @@ pub fn run(
 ) -> Result<Report> {
     client.server_version()?;
     let options = &match &options.drill {
-        Some(_) if dry_run => return Err(KubeError::invalid("a drill has no dry run")),
+        Some(_) if dry_run => return Err(fault::invalid("a drill has no dry run")),
         Some(drill) => drill.prepare(client, files, options)?,
         None => options.clone(),
     };
@@ -102,7 +102,7 @@ pub fn run(
             let message = format!(
                 "{error}; the restore is incomplete, so run it again{option} to continue{plan_advice}"
             );
-            KubeError::new(error.kind(), message)
+            fault::external(error.kind, message)
         })?;
     }
     run.note_mutators(&mutators);
@@ -202,7 +202,7 @@ impl RestoreRun<'_> {
                     "{id} already exists, so nothing was restored; use --existing skip or replace{}",
                     self.audience.plan_advice()
                 );
-                return Err(KubeError::conflict(message));
+                return Err(fault::conflict(message));
             }
         }
         Ok(())
@@ -273,15 +273,15 @@ impl RestoreRun<'_> {
             .iter()
             .map(|(index, reason)| (&self.items[*index].id, reason));
         let filled = match failures.find(|(id, _)| self.filler.fills(id)) {
-            Some((id, reason)) => Err(KubeError::invalid(format!("cannot create {id}: {reason}"))),
+            Some((id, reason)) => Err(fault::invalid(format!("cannot create {id}: {reason}"))),
             None => self.filler.fill(self.writer.files, &mut self.writer.notes),
         };
         filled.map_err(|error| {
-            let kind = match error.kind() {
+            let kind = match error.kind {
                 kind @ (ErrorKind::Interrupted | ErrorKind::Corrupt) => kind,
                 _ => ErrorKind::Partial,
             };
-            KubeError::new(kind, format!("{error}; no workload was created"))
+            fault::external(kind, format!("{error}; no workload was created"))
         })
     }
 
@@ -460,6 +460,6 @@ impl RestoreRun<'_> {
             .chain(failures.take(self.audience.listed_max()))
             .chain(notes.iter().map(|note| format!("note: {note}")))
             .collect();
-        Err(KubeError::new(ErrorKind::Partial, lines.join("\n")))
+        Err(fault::external(ErrorKind::Partial, lines.join("\n")))
     }
 }

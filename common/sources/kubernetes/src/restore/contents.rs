@@ -13,11 +13,11 @@ use super::{
     volumes,
 };
 use crate::{
-    Client, KubeError, Result,
+    Client,
     claims::{INCOMPLETE, Record, tree_path, used_by},
     object::{self, CLAIMS, Identity, PODS, remove, text},
 };
-use holdfast_core::{ErrorKind, HasKind as _, escape};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, escape, fault};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -130,7 +130,7 @@ impl<'f> Filler<'f> {
                                 escape(namespace(id)),
                                 escape(&id.name)
                             );
-                            reserved.map_err(|error| KubeError::conflict(format!(
+                            reserved.map_err(|error| fault::conflict(format!(
                                 "the retained volume {volume} of {id} still exists, and may have newer files than the \
                                  snapshot; to use it, restore the claim alone with {options}, and then repeat this \
                                  restore; the snapshot's files cannot be restored, because {error}"
@@ -145,7 +145,7 @@ impl<'f> Filler<'f> {
                     }
                 }
                 Some(live) if object::is_terminating(&live) => {
-                    return Err(KubeError::conflict(format!(
+                    return Err(fault::conflict(format!(
                         "{id} is being deleted; stop its Pods, and wait until it is gone"
                     )));
                 }
@@ -153,7 +153,7 @@ impl<'f> Filler<'f> {
                     check_state(id, &live, files)?;
                     let class = |claim: &Value| claim["spec"]["storageClassName"].as_str().map(String::from);
                     if class(&item.load(files, options)?).is_some_and(|wanted| Some(wanted) != class(&live)) {
-                        return Err(KubeError::conflict(format!(
+                        return Err(fault::conflict(format!(
                             "an earlier restore created {id} with another storage class; delete the claim"
                         )));
                     }
@@ -166,7 +166,7 @@ impl<'f> Filler<'f> {
                     continue;
                 }
                 Some(_) if options.existing == Existing::Replace => {
-                    return Err(KubeError::conflict(format!(
+                    return Err(fault::conflict(format!(
                         "{id} exists, and a restore never overwrites a volume; delete the claim to restore its contents, \
                          or keep them with --no-claim-contents"
                     )));
@@ -262,7 +262,7 @@ impl<'f> Filler<'f> {
                 set.iter().try_for_each(|target| {
                     let filled = self.fill_one(&helper, target, files, notes);
                     filled.map_err(|error| {
-                        KubeError::new(error.kind(), format!("cannot fill {}: {error}", target.id))
+                        fault::external(error.kind, format!("cannot fill {}: {error}", target.id))
                     })
                 })
             });
@@ -281,8 +281,7 @@ impl<'f> Filler<'f> {
     ) -> Result<()> {
         let id = target.id;
         let live = self.read(id)?.filter(|live| state(live).is_some());
-        let live =
-            live.ok_or_else(|| KubeError::conflict("another program has created or changed the claim"))?;
+        let live = live.ok_or_else(|| fault::conflict("another program has created or changed the claim"))?;
         check_state(id, &live, files)?;
         self.check_unused(id)?;
         if is_unchecked(&live) {
@@ -305,7 +304,7 @@ impl<'f> Filler<'f> {
                 None => "check the volume's free space and the helper's image".into(),
             };
             let message = format!("tar or sync exited with status {code}{detail}; {advice}");
-            return Err(KubeError::new(ErrorKind::Io, message));
+            return Err(fault::external(ErrorKind::Io, message));
         }
         self.check_unused(id)?;
         self.set_state(id, &live, Value::Null)?;
@@ -329,7 +328,7 @@ impl<'f> Filler<'f> {
     }
 
     /// Refuses a new volume that has files. The other new volumes are then suspect too.
-    fn refuse_volume(&self) -> KubeError {
+    fn refuse_volume(&self) -> Fault {
         let retain = |target: &Target<'_>| match self.read(target.id)? {
             Some(live) if is_unchecked(&live) => retain_volume(self.client, &live),
             _ => Ok(()),
@@ -340,7 +339,7 @@ impl<'f> Filler<'f> {
                 "set the reclaim policy of the unfilled volumes to Retain before you delete their claims"
             }
         };
-        KubeError::conflict(format!(
+        fault::conflict(format!(
             "its new volume is not empty, and may be the original's storage; {advice}, and provide empty volumes"
         ))
     }
@@ -378,7 +377,7 @@ impl<'f> Filler<'f> {
     /// A Pod that waits for the claim would start on the empty volume.
     fn check_unused(&self, claim: &Identity) -> Result<()> {
         match self.users(claim)?.iter().find(|pod| !is_helper(pod)) {
-            Some(pod) => Err(KubeError::conflict(format!(
+            Some(pod) => Err(fault::conflict(format!(
                 "Pod {} would use {claim} before it is filled; stop its workload until the restore has finished, but do not scale down a StatefulSet that has `whenScaled: Delete`",
                 escape(text(pod, "/metadata/name"))
             ))),
@@ -399,7 +398,7 @@ impl<'f> Filler<'f> {
     fn check_node(&self, record: &Record) -> Result<()> {
         match self.options.map_nodes.get(&record.node) {
             Some(node) if self.read(&Identity::cluster_scoped("nodes", node))?.is_none() => {
-                Err(KubeError::conflict(format!(
+                Err(fault::conflict(format!(
                     "the target has no node {}; correct the mapping of nodes",
                     escape(node)
                 )))
@@ -415,7 +414,7 @@ impl<'f> Filler<'f> {
         if self.options.with_sources.contains(source) {
             self.awaited.push(id);
         } else if !self.is_complete(id)? {
-            return Err(KubeError::conflict(format!(
+            return Err(fault::conflict(format!(
                 "the contents of {id} are in the snapshots of {source}; restore the group of both sources, or restore \
                  that source first, and if it lacks the claim, continue with --no-claim-contents"
             )));
@@ -432,7 +431,7 @@ impl<'f> Filler<'f> {
                 self.client
                     .list(PODS, None, &query, &mut |_| active_at = Instant::now())?;
                 if active_at.elapsed() > IDLE_TIMEOUT || started.elapsed() > WAIT_TIMEOUT {
-                    return Err(KubeError::conflict(format!(
+                    return Err(fault::conflict(format!(
                         "the restore of another node's snapshot has not filled {id}"
                     )));
                 }
@@ -455,7 +454,7 @@ fn state(claim: &Value) -> Option<&str> {
 /// A volume that has part of another snapshot would end up with the files of both.
 fn check_state(id: &Identity, live: &Value, files: &dyn Files) -> Result<()> {
     match state(live) {
-        Some(other) if other != NEW && other != files.snapshot_id() => Err(KubeError::conflict(format!(
+        Some(other) if other != NEW && other != files.snapshot_id() => Err(fault::conflict(format!(
             "{id} has part of snapshot {}; restore that snapshot again, or delete the claim",
             escape(other)
         ))),

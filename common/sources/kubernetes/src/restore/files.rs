@@ -1,12 +1,11 @@
 //! Reads and validates the files of a snapshot.
 
 use crate::{
-    KubeError, Result,
     layout::{self, FORMAT_WITH_CLAIMS, MANIFEST, Manifest},
     object::Identity,
     yaml,
 };
-use holdfast_core::escape;
+use holdfast_core::{Fault, Result, escape, fault};
 use serde_json::Value;
 use std::io::Write;
 
@@ -49,12 +48,12 @@ pub trait Files {
     }
 }
 
-fn no_trees() -> KubeError {
-    KubeError::unsupported("this program cannot read the contents of claims")
+fn no_trees() -> Fault {
+    fault::unsupported("this program cannot read the contents of claims")
 }
 
 pub(super) fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
-    let invalid = || KubeError::corrupt("the snapshot's manifest is missing or invalid");
+    let invalid = || fault::corrupt("the snapshot's manifest is missing or invalid");
     let index = files
         .paths()
         .iter()
@@ -63,7 +62,7 @@ pub(super) fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
     let manifest: Value = serde_json::from_slice(&files.read(index)?).map_err(|_| invalid())?;
     if manifest["format"].as_u64().ok_or_else(invalid)? > u64::from(FORMAT_WITH_CLAIMS) {
         let message = "the snapshot was written by a newer version; upgrade this program";
-        return Err(KubeError::unsupported(message));
+        return Err(fault::unsupported(message));
     }
     let manifest: Manifest = serde_json::from_value(manifest).map_err(|_| invalid())?;
     let objects = files
@@ -76,7 +75,7 @@ pub(super) fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
             "the snapshot has {objects} objects, but its manifest lists {}",
             manifest.objects
         );
-        return Err(KubeError::corrupt(message));
+        return Err(fault::corrupt(message));
     }
     Ok(manifest)
 }
@@ -88,7 +87,7 @@ pub(super) fn read_object(files: &mut dyn Files, file: usize) -> Result<(Identit
     let id = layout::parse(path).and_then(|(_, resource)| Identity::of(resource, &object));
     match id.filter(|id| layout::path_of(id) == *path && object["kind"].is_string()) {
         Some(id) => Ok((id, object)),
-        None => Err(KubeError::corrupt(format!(
+        None => Err(fault::corrupt(format!(
             "{} does not contain the expected object",
             escape(path)
         ))),

@@ -2,13 +2,13 @@
 
 use super::options::Options;
 use crate::{
-    Client, KubeError, Result,
+    Client,
     claims::Record,
     client::{Command, Input},
     error::{Failure, Refusal},
     object::{self, Identity, PODS, has_condition, items, text},
 };
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::{ErrorKind, Result, escape, fault};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -161,7 +161,7 @@ impl<'h> Helper<'h> {
                     self.id.namespace.as_deref().unwrap_or_default()
                 )
             };
-            return Err(KubeError::conflict(problem));
+            return Err(fault::conflict(problem));
         }
     }
 
@@ -170,11 +170,11 @@ impl<'h> Helper<'h> {
         match self.shell(CHECK_NEW, &[&format!("{MOUNTS}/{claim}")], None)? {
             (0, _) => Ok(true),
             (NOT_EMPTY, _) => Ok(false),
-            (CANNOT_CHOWN, _) => Err(KubeError::new(
+            (CANNOT_CHOWN, _) => Err(fault::external(
                 ErrorKind::Denied,
                 "the volume does not let root set owners; use --unprivileged-helper, or `unprivileged_helper` in agent.toml",
             )),
-            (code, _) => Err(KubeError::new(
+            (code, _) => Err(fault::external(
                 ErrorKind::Io,
                 format!("listing the new volume failed with status {code}"),
             )),

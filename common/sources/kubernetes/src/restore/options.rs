@@ -2,11 +2,11 @@
 
 use super::Drill;
 use crate::{
-    ClusterConfig, Result,
+    ClusterConfig,
     object::Identity,
     settings::{check_namespace, check_pattern, matches},
 };
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::Not};
 

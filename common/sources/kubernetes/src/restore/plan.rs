@@ -13,14 +13,13 @@ use super::{
     sanitise, scratch,
 };
 use crate::{
-    KubeError, Result,
     claims::{Record, tree_path},
     layout,
     object::{CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, items, text},
     references,
     settings::{matches, matches_any},
 };
-use holdfast_core::{ErrorKind, count_of, escape};
+use holdfast_core::{ErrorKind, Result, count_of, escape, fault};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -327,7 +326,7 @@ impl Plan {
         }
         self.items.sort_by(|a, b| key(a).cmp(&key(b)));
         if let Some(pair) = self.items.windows(2).find(|pair| key(&pair[0]) == key(&pair[1])) {
-            return Err(KubeError::invalid(format!(
+            return Err(fault::invalid(format!(
                 "the mapping gives two objects the name {}; select one of the namespaces with --namespace",
                 pair[0].id
             )));
@@ -405,7 +404,7 @@ impl Selection<'_> {
     /// Fails if a filter or namespace matches nothing. A typo must not lead to an empty restore, or to a restore into
     /// the original namespace.
     fn check_filters_matched(&self, paths: &[String]) -> Result<()> {
-        let missing = |message: String| Err(KubeError::new(ErrorKind::NotFound, message));
+        let missing = |message: String| Err(fault::external(ErrorKind::NotFound, message));
         if let Some(filter) = self.unused_filters.first() {
             return missing(format!(
                 "no object in the selected namespaces matches {filter:?}; list them with `holdfastctl ls -r`"
@@ -445,7 +444,7 @@ fn adapt(options: &Options, id: &Identity, mut object: Value) -> Result<(Identit
         .ok_or_else(|| {
             let message =
                 format!("the Helm release record {id} cannot be decoded, so its namespace cannot be changed");
-            KubeError::unsupported(message)
+            fault::unsupported(message)
         })?;
     Ok((id, object))
 }

@@ -10,12 +10,12 @@ use super::{
     storage::retain_volume,
 };
 use crate::{
-    Client, KubeError, Result,
+    Client,
     error::Failure,
     layout,
     object::{self, CLAIMS, Identity, NAMESPACES, encode, items_mut, map_mut, remove, text},
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Result, fault};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -135,7 +135,7 @@ impl Drill {
             let message = format!(
                 "namespace {name} exists, but was not created by this drill; delete it or rename the plan"
             );
-            return Err(KubeError::conflict(message));
+            return Err(fault::conflict(message));
         }
         let (inside, dns) = (
             json!([{"podSelector": {}}]),
@@ -172,7 +172,7 @@ impl Drill {
                 let message = format!(
                     "namespace {name} is still being deleted; see `kubectl describe namespace {name}`"
                 );
-                return Err(KubeError::new(ErrorKind::Timeout, message));
+                return Err(fault::external(ErrorKind::Timeout, message));
             }
             for namespace in remaining
                 .iter()

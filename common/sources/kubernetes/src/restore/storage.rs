@@ -2,10 +2,10 @@
 
 use super::plan::Item;
 use crate::{
-    Client, KubeError, Result,
+    Client,
     object::{Identity, VOLUMES, text},
 };
-use holdfast_core::escape;
+use holdfast_core::{Result, escape, fault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ impl Supply {
              empty volume",
             escape(class)
         );
-        Err(KubeError::conflict(message))
+        Err(fault::conflict(message))
     }
 }
 

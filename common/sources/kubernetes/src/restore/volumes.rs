@@ -1,10 +1,11 @@
 //! Reconnects a claim to its volume. A volume that another claim uses is never taken over.
 
 use crate::{
-    Client, Result,
+    Client,
     error::{Failure, Outcome},
     object::{self, Identity, VOLUMES, text},
 };
+use holdfast_core::Result;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 

@@ -11,11 +11,10 @@ mod scan;
 
 use crate::Driver;
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
     driver::AgentDriver,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         Follower, Work,
@@ -28,7 +27,7 @@ use holdfast_proto::v1::CheckFinding;
 impl AgentDriver for Driver {
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         let settings: Settings = work.settings()?;
-        settings.check().map_err(AgentError::Invalid)?;
+        settings.check().map_err(fault::invalid)?;
         Ok(Box::new(Logs(settings)))
     }
 }
@@ -38,7 +37,7 @@ struct Logs(Settings);
 #[async_trait]
 impl SourceKind for Logs {
     async fn prepare(&self, _: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
-        Err(AgentError::Invalid(format!(
+        Err(fault::invalid(format!(
             "{source} is stored continuously and has no snapshots; read it with `holdfastctl logs {source}`"
         )))
     }

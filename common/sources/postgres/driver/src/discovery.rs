@@ -1,10 +1,13 @@
 //! Matches PostgreSQL servers with the sources whose sections of `agent.toml` lead to them.
 
-use crate::{KIND, detect::PostgresServer};
+use crate::{
+    KIND,
+    config::{ClusterConfig, cluster_of, uses_replication},
+    detect::PostgresServer,
+};
 use holdfast_core::SourceRef;
 use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_engine::{
-    config::postgres::{ClusterConfig, cluster_of, uses_replication},
     detect,
     selection::check_allowed,
     setup::{

@@ -5,20 +5,21 @@
 
 mod checkpoint;
 mod incident;
+mod listing;
 
 pub use incident::{Found, find_incident, find_selection};
 
-use crate::restore::{Backup, DATA, TABLESPACES, WAL};
+use crate::restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError};
 use checkpoint::{Checkpoint, Results};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
+use holdfast_job::wal::Mark;
 use holdfast_postgres::{
-    AccidentScan, BackupFiles, DatabaseFiles, Lsn, Mark, MarkScan, PgVersion, ScanEnd, Segment, SegmentSize,
+    AccidentScan, BackupFiles, DatabaseFiles, Lsn, MarkScan, PgVersion, ScanEnd, Segment, SegmentSize,
     Selected, TimelineHistory, TimelineId, Unresolved, WalFile,
 };
 use holdfast_repo::EntryKind;
 use holdfast_restore::{
     BlobOpener, Journal, RestoreError, Result, Snapshot,
-    error::postgres::PostgresError,
     events::{
         Cache, Findings, HISTORY_MS, Query,
         findings::{OVERDUE, as_omission, finished_at},

@@ -3,12 +3,14 @@
 #![forbid(unsafe_code)]
 
 mod client;
+pub mod config;
 pub mod detect;
 mod discovery;
 pub mod events;
 pub mod jobs;
 mod protect;
 pub mod restore;
+pub mod selection;
 mod setup;
 pub mod source;
 mod test_hooks;

@@ -14,6 +14,7 @@ mod wal_keep;
 
 use crate::{
     KIND,
+    config::CLUSTERS,
     detect::{self, PostgresServer},
     restore::programs,
     source::{max_replay, slot_name},
@@ -22,11 +23,10 @@ use admin::Admin;
 use async_trait::async_trait;
 use clap::Args;
 use cluster::Cluster;
-use holdfast_core::Size;
+use holdfast_core::{Result, Size, fault};
 use holdfast_engine::{
     config::drop_in::{path_list, path_text},
     detect::Scan,
-    error::{AgentError, Result},
     setup::protect::{
         Service, conflict,
         host::{Host, LocalHost, real_path, section},
@@ -365,7 +365,7 @@ fn logins<R>(host: &Host<R>, record: &Record) -> Vec<String> {
     if !record.logins.is_empty() {
         return record.logins.clone();
     }
-    let source = (host.config.postgres.get(&record.name)).and_then(|section| section.source.as_ref());
+    let source = (CLUSTERS.of(&host.config).get(&record.name)).and_then(|section| section.source.as_ref());
     Vec::from_iter(
         source
             .filter(|source| source.source == record.name)
@@ -517,8 +517,8 @@ async fn directories(admin: &Admin, server: &PostgresServer) -> Result<Vec<PathB
             continue;
         }
         // Otherwise, the server's account could have any directory added to `allow`.
-        if dir.metadata().map_err(AgentError::io("open", &dir))?.uid() != server.owner.uid {
-            return Err(AgentError::NotAllowed(format!(
+        if dir.metadata().map_err(fault::io_at("open", &dir))?.uid() != server.owner.uid {
+            return Err(fault::denied(format!(
                 "{} is part of the cluster, but does not belong to the server's account",
                 dir.display()
             )));

@@ -22,6 +22,7 @@
 mod apply;
 mod backup;
 mod data_dir;
+pub(crate) mod error;
 mod files;
 pub mod instant;
 mod job_spec;
@@ -38,12 +39,12 @@ mod summary;
 mod trial;
 mod wal;
 
+pub use crate::restore::error::program_dirs::package_bin_dirs;
 pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
+pub use error::{PostgresError, space_shortfall::SpaceShortfall};
 pub use holdfast_process::{Network, RunAs};
-pub use holdfast_restore::error::postgres::program_dirs::package_bin_dirs;
-pub use holdfast_restore::error::postgres::{PostgresError, space_shortfall::SpaceShortfall};
 pub use job_spec::recovery_spec;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{
@@ -58,15 +59,17 @@ pub use server::{
     start,
 };
 pub use trial::{StartTrial, TrialReport, try_start};
+pub use wal::streamed_files::WalJournal;
 pub use wal::{
     recovery::{NO_ARCHIVE, RecoverTo, RecoveryPath, SegmentSet, find_recovery_path},
     standby_gap::{StandbyGap, StandbyPosition, standby_gap},
     timelines::followed,
 };
 
+pub use holdfast_core::Generation;
 pub use holdfast_postgres::{
-    Generation, Lsn, PRODUCTION_NOTE, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment,
-    ServerRole, TargetAction, TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
+    Lsn, PRODUCTION_NOTE, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment, ServerRole,
+    TargetAction, TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
 };
 
 use holdfast_restore::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop};

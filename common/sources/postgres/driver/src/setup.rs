@@ -1,14 +1,15 @@
 //! Discovery and `protect`. The driver of dumps provides the subcommand, because `--url` chooses between both kinds.
 
 use crate::{
-    Driver, detect, discovery,
+    Driver,
+    config::{CLUSTERS, cluster_of},
+    detect, discovery,
     protect::{PostgresArgs, is_restored_from},
 };
 use async_trait::async_trait;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Result, SourceRef};
 use holdfast_engine::{
-    config::{Config, drop_in, postgres::cluster_of},
-    error::Result,
+    config::{Config, drop_in},
     setup::{
         SetupDriver,
         coverage::{Covered, HostSources},
@@ -58,7 +59,7 @@ impl SetupDriver for Driver {
     }
 
     fn has_section(&self, config: &Config, name: &Name) -> bool {
-        config.postgres.contains_key(name)
+        CLUSTERS.of(config).contains_key(name)
     }
 
     async fn recovered(&self, data: &Recovered<'_>) -> Result<Box<dyn Service>> {

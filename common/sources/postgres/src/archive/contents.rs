@@ -3,10 +3,10 @@
 use crate::{
     archive::gaps::{ArchivedSegments, SegmentRun},
     error::PgError,
-    lsn::TimelineId,
     segment::{Segment, SegmentSize},
     wal::file_name::WalFile,
 };
+use holdfast_job::wal::TimelineId;
 use std::collections::BTreeMap;
 
 /// The archived files of one timeline.

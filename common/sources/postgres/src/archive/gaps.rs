@@ -5,11 +5,11 @@
 
 use crate::{
     error::PgError,
-    lsn::{Lsn, TimelineId},
     segment::{Segment, SegmentSize},
     wal::history::{Leg, TimelineHistory},
 };
 use holdfast_core::limits::PG_ARCHIVE_RANGES_MAX;
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::collections::BTreeMap;
 
 /// An inclusive range of consecutive segment numbers on one timeline.

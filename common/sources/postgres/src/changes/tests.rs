@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::{
-    lsn::{SystemId, TimelineId},
     segment::SegmentSize,
     wal::records::test_wal::{PAGE, START, pages, record},
 };
+use holdfast_job::wal::{SystemId, TimelineId};
 
 const CLUSTER: Cluster = Cluster {
     system_id: SystemId(7),

@@ -10,11 +10,11 @@
 
 use crate::{
     error::{PgError, check_limit, malformed},
-    lsn::{Lsn, TimelineId},
     parse::decimal_u32,
     segment::{Segment, SegmentSize},
 };
 use holdfast_core::limits::PG_BACKUP_LABEL_MAX;
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::str::FromStr;
 
 const FORMAT_NAME: &str = "a backup label";

@@ -1,7 +1,7 @@
 //! The results of a scan.
 
-use super::mark::Mark;
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::Mark;
 use serde::{Deserialize, Serialize};
 
 /// A committed transaction, or an interrupted `DROP DATABASE`, that probably destroyed data by mistake.

@@ -2,9 +2,9 @@
 
 use super::{
     commit::{Commit, FEW_ROWS, TableChange, Tables, is_large_part},
-    selection::Operation,
     versions::Place,
 };
+use holdfast_job::undo::Operation;
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,

@@ -5,12 +5,12 @@ use super::{
     catalog::{Catalog, Database, SHARED},
     classify::{Histories, RowCounts, Transaction, dropped_database, estimated_rows, lost_tables},
     columns::column_changes,
-    mark::Mark,
     rows::{Details, FIRST_USER_OID, Persistence, RelationKind, Row, SystemTable},
     versions::Written,
 };
 use crate::quote::identifier_if_needed;
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::Mark;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

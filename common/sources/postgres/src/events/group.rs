@@ -11,10 +11,9 @@ use super::{
     accident::{Damage, DamageKind, Summary},
     burst::{Burst, PAUSE_MAX_MS, Shape},
     commit::{self, Commit, FEW_ROWS, TableChange, Tables},
-    mark::Mark,
-    selection::Operation,
 };
 use holdfast_core::UnixMillis;
+use holdfast_job::{undo::Operation, wal::Mark};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

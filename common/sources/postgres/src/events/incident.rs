@@ -1,7 +1,7 @@
 //! The transactions of one incident, as `undo` needs them.
 
-use crate::lsn::{Lsn, TimelineId};
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 /// Related committed transactions of one database.

@@ -2,7 +2,6 @@
 
 use super::record::{COMMIT, COMMIT_PREPARED, OPERATION_MASK};
 use crate::{
-    lsn::Lsn,
     segment::Segment,
     wal::{
         pages::Pages,
@@ -10,28 +9,16 @@ use crate::{
     },
 };
 use holdfast_core::UnixMillis;
-use serde::{Deserialize, Serialize};
+use holdfast_job::wal::{Lsn, Mark};
 use std::io::{self, Write};
 
 /// Number of bytes that are kept of each record. They include the time of a commit.
 const CAPTURED_LEN: usize = 64;
 
-/// The position of a record, and a part of its checksum. The checksum distinguishes it from the record at the same
-/// position in another cluster, and reveals a mistyped position.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Mark {
-    /// The start of the record.
-    pub lsn: Lsn,
-    /// The low bits of its CRC.
-    pub check: u16,
-}
-
-impl Mark {
-    pub(super) fn of(record: &Record) -> Self {
-        Self {
-            lsn: Lsn(record.at),
-            check: u32_at(record.captured(), 20).unwrap_or(0) as u16,
-        }
+pub(super) fn mark_of(record: &Record) -> Mark {
+    Mark {
+        lsn: Lsn(record.at),
+        check: u32_at(record.captured(), 20).unwrap_or(0) as u16,
     }
 }
 
@@ -86,7 +73,7 @@ impl Write for MarkScan {
         self.pages.feed(bytes, |page, position| {
             let compare = |record: &Record| {
                 if self.is_found.is_none() && record.at >= self.mark.lsn.0 {
-                    self.is_found = Some(record.is_intact() && Mark::of(record) == self.mark);
+                    self.is_found = Some(record.is_intact() && mark_of(record) == self.mark);
                     let kind = record.kind().filter(|kind| kind.manager == TRANSACTIONS);
                     let operation = kind.map(|kind| kind.info & OPERATION_MASK);
                     self.commits_prepared = operation == Some(COMMIT_PREPARED);

@@ -1,11 +1,9 @@
 //! Finds the transactions near a selection that resemble it, and that it leaves out.
 
-use super::{
-    commit::{Commit, FEW_ROWS},
-    mark::Mark,
-    selection::Operation,
-};
+use super::commit::{Commit, FEW_ROWS};
+use crate::events::selection::operations_in;
 use holdfast_core::UnixMillis;
+use holdfast_job::{undo::Operation, wal::Mark};
 use std::{
     cmp::{Ordering, Reverse},
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -66,7 +64,7 @@ impl Nearby {
             .values()
             .all(|table| table.rows.inserted == table.rows.written());
         for (name, table) in &commit.tables {
-            let own = Operation::all_in(table)
+            let own = operations_in(table)
                 .map(|(operation, _)| operation)
                 .filter(|operation| *operation != Operation::Insert || only_inserts);
             let reload = (table.is_truncated || table.is_dropped).then_some(Operation::Insert);
@@ -88,7 +86,7 @@ impl Nearby {
             return;
         }
         for (name, table) in &commit.tables {
-            for (operation, rows) in Operation::all_in(table) {
+            for (operation, rows) in operations_in(table) {
                 let key = (name.clone(), operation);
                 let is_similar = self.similar.contains(&key);
                 let series = self.others.entry(key).or_default();

@@ -10,14 +10,13 @@ use super::{
     classify::RowCounts,
     group::Groups,
     heap::{self, Heap},
-    mark::Mark,
     record::{Block, Body, FileId, OPERATION_MASK, Reader},
     rows::{Details, Row, SystemTable},
     tracker::Tracker,
     versions::{self, Written},
 };
 use crate::{
-    lsn::Lsn,
+    events::mark::mark_of,
     segment::Segment,
     version::PgVersion,
     wal::{
@@ -26,6 +25,7 @@ use crate::{
     },
 };
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::{Lsn, Mark};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -531,11 +531,11 @@ impl State {
                     // An earlier attempt has destroyed the database.
                     self.abandon_drop(row.oid, 0, self.last_commit_at.unwrap_or(0));
                 } else {
-                    self.drop_starts.entry(row.oid).or_insert(Mark::of(record));
+                    self.drop_starts.entry(row.oid).or_insert(mark_of(record));
                 }
             }
             (Some(row), None) if row.details == (Details::Database { is_invalid: false }) => {
-                self.drop_starts.insert(row.oid, Mark::of(record));
+                self.drop_starts.insert(row.oid, mark_of(record));
             }
             _ => {}
         }

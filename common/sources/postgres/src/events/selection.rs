@@ -1,11 +1,8 @@
 //! States which transactions an undo reverts.
 
-use super::{
-    commit::{Commit, TableChange},
-    mark::Mark,
-};
+use super::commit::{Commit, TableChange};
 use holdfast_core::UnixMillis;
-use serde::{Deserialize, Serialize};
+use holdfast_job::{undo::Operation, wal::Mark};
 
 /// The transactions of the `events`, of the `range` and in `included`, except those in `excluded`.
 #[derive(Debug, Clone, Default)]
@@ -23,7 +20,7 @@ pub struct Selection {
     /// Transactions that are never selected.
     pub excluded: Vec<Mark>,
     /// The commits that an earlier undo has reverted. They are not selected either.
-    pub undone: std::collections::BTreeSet<crate::lsn::Lsn>,
+    pub undone: std::collections::BTreeSet<holdfast_job::wal::Lsn>,
     /// No transaction after this one is selected.
     pub end: Option<Mark>,
     /// The tables whose rows the undo ignores.
@@ -39,50 +36,21 @@ pub enum Edge {
     Time(UnixMillis),
 }
 
-/// What a transaction did to a table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Operation {
-    /// It deleted rows.
-    Delete,
-    /// It updated rows.
-    Update,
-    /// It inserted rows.
-    Insert,
-    /// It truncated the table.
-    Truncate,
-    /// It created, altered or dropped the table.
-    SchemaChange,
-}
-
-impl Operation {
-    /// The name in options and messages.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Delete => "delete",
-            Self::Update => "update",
-            Self::Insert => "insert",
-            Self::Truncate => "truncate",
-            Self::SchemaChange => "schema-change",
-        }
-    }
-
-    /// The operations on a table, each with the number of rows that the WAL shows.
-    pub(super) fn all_in(table: &TableChange) -> impl Iterator<Item = (Self, u64)> {
-        let rows = [
-            (Self::Delete, table.rows.deleted),
-            (Self::Update, table.rows.updated),
-            (Self::Insert, table.rows.added()),
-        ];
-        let other = if table.is_truncated {
-            Some(Self::Truncate)
-        } else {
-            (table.is_altered || table.is_dropped).then_some(Self::SchemaChange)
-        };
-        rows.into_iter()
-            .filter(|(_, rows)| *rows > 0)
-            .chain(other.map(|operation| (operation, 0)))
-    }
+/// The operations on a table, each with the number of rows that the WAL shows.
+pub(super) fn operations_in(table: &TableChange) -> impl Iterator<Item = (Operation, u64)> {
+    let rows = [
+        (Operation::Delete, table.rows.deleted),
+        (Operation::Update, table.rows.updated),
+        (Operation::Insert, table.rows.added()),
+    ];
+    let other = if table.is_truncated {
+        Some(Operation::Truncate)
+    } else {
+        (table.is_altered || table.is_dropped).then_some(Operation::SchemaChange)
+    };
+    rows.into_iter()
+        .filter(|(_, rows)| *rows > 0)
+        .chain(other.map(|operation| (operation, 0)))
 }
 
 impl Selection {
@@ -105,7 +73,7 @@ impl Selection {
         let is_wanted = |operation| self.operations.is_empty() || self.operations.contains(&operation);
         let matches = |(name, table): (&Vec<u8>, &TableChange)| {
             (self.tables.is_empty() || self.tables.iter().any(|wanted| is_named(name, wanted)))
-                && Operation::all_in(table).any(|(operation, _)| is_wanted(operation))
+                && operations_in(table).any(|(operation, _)| is_wanted(operation))
         };
         let changes_other_object = commit.schema_change.is_some() && commit.tables.is_empty();
         self.range

@@ -10,7 +10,7 @@ use super::{
     selection::is_named,
     versions::Versions,
 };
-use crate::lsn::Lsn;
+use holdfast_job::wal::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of steps. An undo recovers a server to the states before and after each.

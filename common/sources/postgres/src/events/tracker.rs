@@ -4,14 +4,13 @@ use super::{
     commit::Commit,
     group::Group,
     incident::{Incident, Unresolved},
-    mark::Mark,
     nearby::{LeftOut, Nearby, Stamp},
     selection::{Edge, Selection, is_named},
     steps::Steps,
     versions::Versions,
 };
-use crate::lsn::{Lsn, TimelineId};
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::{Lsn, Mark, TimelineId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of selected transactions.

@@ -9,10 +9,10 @@
 
 use crate::{
     archive::gaps::{Archive, Coverage, NeededRange, SegmentRun},
-    lsn::{Lsn, TimelineId},
     segment::Segment,
     wal::history::{Leg, TimelineHistory},
 };
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::collections::BTreeMap;
 
 /// A final segment of which only the first part is replayed.

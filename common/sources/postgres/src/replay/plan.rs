@@ -7,7 +7,6 @@
 use crate::{
     archive::gaps::{Archive, Coverage, NeededRange, SegmentRun, needed_segments},
     error::PgError,
-    lsn::{Lsn, TimelineId},
     replay::{
         last_part::{LastPart, extend_with_last_part},
         recovery::{RecoveryTarget, TargetTimeline},
@@ -15,6 +14,7 @@ use crate::{
     segment::Segment,
     wal::history::TimelineHistory,
 };
+use holdfast_job::wal::{Lsn, TimelineId};
 
 /// The WAL range of the backup from which WAL replay starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,12 +8,12 @@
 //! that leads from the snapshot's backup to the end of the live timeline.
 
 use crate::{
-    lsn::{Lsn, TimelineId},
     segment::{Segment, SegmentSize},
     streaming::streamed::{StreamedWal, segment_size_of},
     wal::history::TimelineHistory,
 };
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::{collections::BTreeMap, fmt};
 
 /// A server with working archiving sends its first file within this time after a backup.

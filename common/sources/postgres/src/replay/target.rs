@@ -6,7 +6,6 @@
 //! servers (`tests/real_server`).
 
 use crate::{
-    lsn::Lsn,
     replay::recovery::RecoveryTarget,
     segment::Segment,
     wal::{
@@ -14,6 +13,7 @@ use crate::{
         records::{Record, RecordKind, Records, TRANSACTIONS},
     },
 };
+use holdfast_job::wal::Lsn;
 use jiff::Timestamp;
 use std::io::{self, Write};
 
@@ -227,13 +227,13 @@ impl Write for TargetScan {
 mod tests {
     use super::*;
     use crate::{
-        lsn::TimelineId,
         segment::SegmentSize,
         wal::records::{
             EPOCH_2000,
             test_wal::{PAGE, START, pages, record},
         },
     };
+    use holdfast_job::wal::TimelineId;
     use proptest::prelude::*;
 
     const COMMIT: u8 = 0x00;

@@ -2,11 +2,9 @@
 //!
 //! Source: the PostgreSQL manual, "Streaming Replication Protocol" and "Message Formats".
 
-use crate::{
-    error::{PgError, check_limit, malformed},
-    lsn::{Lsn, SystemId, TimelineId},
-};
+use crate::error::{PgError, check_limit, malformed};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
+use holdfast_job::wal::{Lsn, SystemId, TimelineId};
 
 const ERROR_SUBJECT: &str = "a replication message";
 /// Size of the type byte and the length field.

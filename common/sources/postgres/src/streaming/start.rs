@@ -1,10 +1,10 @@
 //! Decides where WAL streaming resumes, given the end of the journal and the server's timeline history.
 
 use crate::{
-    lsn::{Lsn, TimelineId},
     segment::SegmentSize,
     wal::history::{Leg, TimelineHistory},
 };
+use holdfast_job::wal::{Lsn, TimelineId};
 
 /// How a server's WAL relates to the end of the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,11 +3,9 @@
 //! A *span* is a contiguous range of streamed WAL. A *heartbeat* is an empty record which shows that the WAL still
 //! ended at its position at that time.
 
-use crate::{
-    lsn::{Lsn, TimelineId},
-    segment::{Segment, SegmentSize},
-};
+use crate::segment::{Segment, SegmentSize};
 use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_ranges};
+use holdfast_job::wal::{Lsn, TimelineId};
 
 /// Maximum number of segments considered at the end of a span. The agent's archiving is at most two segments
 /// behind, so earlier segments should exist as files. If they do not, they count as missing.

@@ -9,10 +9,10 @@
 //! segment therefore proves corruption only if it ends a transaction.
 
 use crate::{
-    lsn::Lsn,
     segment::Segment,
     wal::records::{Record, SWITCH, begins_with_record, may_end_transaction, previous, timeline_of},
 };
+use holdfast_job::wal::Lsn;
 
 /// A point of corruption that replay cannot pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 
 use crate::{
     error::{PgError, invalid_text},
-    lsn::TimelineId,
     segment::{NAME_LEN, Segment, SegmentSize, hex_8},
 };
+use holdfast_job::wal::TimelineId;
 use std::fmt;
 
 /// A file that PostgreSQL archives. Any other file passed to the archiver is a mistake and is rejected.
@@ -95,7 +95,7 @@ impl fmt::Display for WalFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsn::Lsn;
+    use holdfast_job::wal::Lsn;
     use proptest::prelude::*;
 
     const SIZE: SegmentSize = SegmentSize::MIN;

@@ -7,7 +7,6 @@
 use crate::{
     error::{PgError, malformed},
     fields::Fields,
-    lsn::{Lsn, SystemId, TimelineId},
     segment::Segment,
     version::PgVersion,
     wal::{
@@ -15,6 +14,7 @@ use crate::{
         records::{FLAG_CONTINUATION, FLAG_LONG_HEADER},
     },
 };
+use holdfast_job::wal::{Lsn, SystemId, TimelineId};
 use std::fmt;
 
 /// Size of a segment's header in bytes. The checks here need no more than this.

@@ -5,10 +5,10 @@
 
 use crate::{
     error::{PgError, check_limit, invalid_text, malformed},
-    lsn::{Lsn, TimelineId},
     parse::decimal_u32,
 };
 use holdfast_core::limits::PG_HISTORY_MAX;
+use holdfast_job::wal::{Lsn, TimelineId};
 use std::fmt::Write as _;
 
 const FORMAT_NAME: &str = "a timeline history";

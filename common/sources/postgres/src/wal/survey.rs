@@ -6,7 +6,6 @@
 
 use crate::{
     control_file::StandbyLimits,
-    lsn::Lsn,
     segment::Segment,
     wal::{
         check::{WalBreak, WalCheck},
@@ -15,6 +14,7 @@ use crate::{
     },
 };
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::Lsn;
 use std::io::{self, Write};
 
 /// Record types that commit an ordinary or a prepared transaction.

@@ -46,10 +46,10 @@ pub fn is_unfinished<E>(
 mod tests {
     use super::*;
     use crate::{
-        lsn::{Lsn, TimelineId},
         segment::SegmentSize,
         wal::records::test_wal::{START, pages, record},
     };
+    use holdfast_job::wal::{Lsn, TimelineId};
 
     fn is_unfinished_with(records: &[Vec<u8>]) -> bool {
         let size = SegmentSize::MIN;

@@ -1,11 +1,11 @@
 //! The jobs of an agent.
 
-use crate::{Driver, restore, source};
+use crate::{Driver, config::SECTIONS, restore, source};
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result};
 use holdfast_engine::{
+    config::AnyTable,
     driver::{AgentDriver, AgentUndoer, DrillTarget, RestoreRequest},
-    error::{Result, error_with_hint, to_agent_error},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
 };
@@ -14,6 +14,10 @@ use holdfast_restore::{Snapshot, restorer::Restorer};
 
 #[async_trait]
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::Redis(work.settings()?)))
     }
@@ -33,7 +37,7 @@ impl AgentDriver for Driver {
         match restore::position_of(snapshot).await {
             // The restorer reports a corrupt manifest later.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(false),
-            position => Ok(position.map_err(error_with_hint)?.is_some()),
+            position => Ok(position?.is_some()),
         }
     }
 
@@ -46,7 +50,7 @@ impl AgentDriver for Driver {
         let programs = restore::check_programs(snapshot, source::programs(&context.config), true).await;
         Ok(DrillTarget::Server {
             product: "Redis",
-            programs: programs.map_err(to_agent_error),
+            programs: programs.map_err(Fault::from),
         })
     }
 

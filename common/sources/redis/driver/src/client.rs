@@ -6,7 +6,7 @@ use crate::{
     restore::{KeySelection, Options, RedisRestorer, installed_programs, position_of},
 };
 use async_trait::async_trait;
-use holdfast_core::{StreamPosition, UnixMillis};
+use holdfast_core::{Result, StreamPosition, UnixMillis, fault::invalid};
 use holdfast_redis::{
     InstanceConfig, Method,
     manifest::{self, CONFIG_FILE, Manifest},
@@ -16,7 +16,6 @@ use holdfast_restore::{
     BlobOpener, RestoreError, Snapshot, StreamReader,
     client::{ClientDriver, Events, Location, Place, Prepared, Request, StreamEvents, absolute, to_json},
     events::Findings,
-    fault::{Result, invalid},
     replay::{Position, Replay},
     undo::driver::Undoer,
 };

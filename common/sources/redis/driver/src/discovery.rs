@@ -1,6 +1,6 @@
 //! Matches Redis servers with the sources whose sections of `agent.toml` lead to them.
 
-use crate::detect::RedisServer;
+use crate::{config::SECTIONS, detect::RedisServer};
 use holdfast_engine::setup::{
     coverage::HostSources as Host,
     discovery::{attempt, file_source_note},
@@ -21,7 +21,7 @@ pub(crate) fn add(host: &Host, servers: &[RedisServer], report: &mut DiscoveryRe
     let mut items: Vec<_> = servers.iter().map(|server| item(host, server, servers)).collect();
     for (name, settings) in host.sources_of::<holdfast_redis::Settings>(holdfast_redis::KIND) {
         let instance = settings.instance.as_ref().unwrap_or(&name.source);
-        let section = host.config.redis.get(instance);
+        let section = SECTIONS.of(&host.config).get(instance);
         if let Some(section) = section.filter(|section| section.sentinel_master.is_some()) {
             let (section, candidates) = (section.clone(), servers.to_vec());
             let members = attempt(name, report, move || group_members(&section, &candidates));

@@ -1,6 +1,7 @@
 //! Finds flushes in the stored replication stream of a Redis source.
 
 use holdfast_core::{StreamPosition, StreamRange, UnixMillis};
+use holdfast_job::event::EventId;
 use holdfast_redis::{
     flushes::{Flush, FlushScan},
     manifest::{self, Manifest},
@@ -8,7 +9,7 @@ use holdfast_redis::{
 use holdfast_restore::{
     BlobOpener, Result, Snapshot, StreamReader,
     events::{
-        Damage, Event, EventId, EventKind, Findings,
+        Damage, Event, EventKind, Findings,
         findings::{OVERDUE, as_omission, finished_at},
     },
 };

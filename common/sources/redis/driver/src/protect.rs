@@ -9,15 +9,17 @@ mod socket_group;
 mod undo;
 mod user;
 
-use crate::detect::{self, RedisServer};
+use crate::{
+    config::SECTIONS,
+    detect::{self, RedisServer},
+};
 use admin::{Admin, tcp_address, url};
 use async_trait::async_trait;
 use clap::Args;
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_engine::{
     config::drop_in::path_text,
     detect::Scan,
-    error::{AgentError, Result},
     setup::protect::{
         Service,
         host::{Host, LocalHost, real_path, section},
@@ -30,7 +32,7 @@ use holdfast_engine::{
         source,
     },
 };
-use holdfast_redis::{Address, Info, KIND, upstream};
+use holdfast_redis::{Address, Info, KIND, RedisError, upstream};
 use std::path::{Path, PathBuf};
 use user::Hash;
 
@@ -219,7 +221,7 @@ fn logins<R>(host: &Host<R>, record: &Record) -> Vec<String> {
     if !record.logins.is_empty() {
         return record.logins.clone();
     }
-    let section = (host.config.redis.get(&record.name)).filter(|_| record.redis_files.is_some());
+    let section = (SECTIONS.of(&host.config).get(&record.name)).filter(|_| record.redis_files.is_some());
     Vec::from_iter(section.and_then(|section| section.user.clone()))
 }
 
@@ -250,7 +252,7 @@ fn choose_login(
     }
     match editable_files(server, admin, info) {
         Ok(files) => record.redis_files = Some(files),
-        Err(error @ AgentError::Redis(_)) => return Err(error),
+        Err(error) if error.downcast::<RedisError>().is_some() => return Err(error),
         Err(error) => {
             // The agent's user would remain on the server, and its password would be lost.
             if let Some(hash) = own_hash(host, record)
@@ -346,7 +348,11 @@ fn check_not_configured(host: &Host, server: &RedisServer) -> Result<()> {
     .flatten()
     {
         let url = url(address)?;
-        if let Some((name, _)) = host.config.redis.iter().find(|(_, section)| section.url == url) {
+        if let Some((name, _)) = SECTIONS
+            .of(&host.config)
+            .iter()
+            .find(|(_, section)| section.url == url)
+        {
             return Err(selector::already_configured(KIND, name));
         }
     }
@@ -355,7 +361,7 @@ fn check_not_configured(host: &Host, server: &RedisServer) -> Result<()> {
 
 /// Finds the files in which changes survive a restart of the server.
 fn editable_files(server: &RedisServer, admin: &Admin, info: &Info) -> Result<RedisFiles> {
-    let unusable = |reason: &str| Err(AgentError::Invalid(reason.into()));
+    let unusable = |reason: &str| Err(fault::invalid(reason));
     let (Some(settings), Some(_)) = (admin.connect()?.config()?, admin.users()?) else {
         return unusable("the server does not permit CONFIG GET or ACL LIST");
     };

@@ -1,11 +1,10 @@
 //! Discovery and `protect`.
 
-use crate::{Driver, KIND, detect, discovery, protect::RedisArgs};
+use crate::{Driver, KIND, config::SECTIONS, detect, discovery, protect::RedisArgs};
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{ErrorKind, Name, Result, SourceRef};
 use holdfast_engine::{
     config::Config,
-    error::Result,
     setup::{
         SetupDriver,
         coverage::{Covered, HostSources},
@@ -25,7 +24,7 @@ impl SetupDriver for Driver {
             .into_iter()
             .filter_map(|(name, settings)| {
                 let instance = settings.instance.as_ref().unwrap_or(&name.source);
-                let section = host.config.redis.get(instance)?;
+                let section = SECTIONS.of(&host.config).get(instance)?;
                 Some((name, Covered::DataDirectory(section.data_directory.clone()?)))
             });
         dirs.collect()
@@ -56,7 +55,7 @@ impl SetupDriver for Driver {
     }
 
     fn has_section(&self, config: &Config, name: &Name) -> bool {
-        config.redis.contains_key(name)
+        SECTIONS.of(config).contains_key(name)
     }
 
     async fn recovered(&self, data: &Recovered<'_>) -> Result<Box<dyn Service>> {

@@ -10,16 +10,18 @@ mod follower;
 mod logins;
 mod modules;
 
-use crate::restore::{Options, RedisRestorer};
+use crate::{
+    config::SECTIONS,
+    restore::{Options, RedisRestorer},
+};
 use async_trait::async_trait;
 use capture::Backup;
 use follower::RedisFollower;
-use holdfast_core::SourceRef;
+use holdfast_core::{Fault, Result, SourceRef};
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, drop_in, named},
+    config::{Config, drop_in, named, no_section, restore_not_allowed},
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{
         Follower,
@@ -28,7 +30,7 @@ use holdfast_engine::{
     },
 };
 use holdfast_proto::v1::{CheckFinding, StreamPosition};
-use holdfast_redis::{Client, InstanceConfig, KIND, Method, Settings, manifest::Position};
+use holdfast_redis::{Client, InstanceConfig, KIND, Method, RedisError, Settings, manifest::Position};
 use modules::ModuleCheck;
 use std::{path::PathBuf, sync::Arc};
 
@@ -138,15 +140,13 @@ impl Capture for RedisCapture {
 }
 
 /// Adds advice if the server has rejected a login that `protect` set up.
-fn with_login_advice(error: AgentError, instance: &InstanceConfig) -> AgentError {
-    match error {
-        AgentError::Redis(error) if matches!(error.code(), Some("WRONGPASS" | "NOAUTH")) => {
-            match drop_in::repair_advice(KIND, instance.password_file.as_deref()) {
-                Some(advice) => error.with_advice(&advice).into(),
-                None => error.into(),
-            }
-        }
-        error => error,
+fn with_login_advice(error: Fault, instance: &InstanceConfig) -> Fault {
+    let rejection = error
+        .downcast::<RedisError>()
+        .filter(|cause| matches!(cause.code(), Some("WRONGPASS" | "NOAUTH")));
+    match rejection.zip(drop_in::repair_advice(KIND, instance.password_file.as_deref())) {
+        Some((cause, advice)) => cause.clone().with_advice(&advice).into(),
+        None => error,
     }
 }
 
@@ -155,7 +155,7 @@ fn with_login_advice(error: AgentError, instance: &InstanceConfig) -> AgentError
 pub fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
     let into = server.map(|name| match instance(config, name)? {
         instance if instance.allow_restore => Ok(instance.clone()),
-        _ => Err(AgentError::restore_not_allowed("redis", name)),
+        _ => Err(restore_not_allowed("redis", name)),
     });
     Ok(RedisRestorer {
         options,
@@ -168,8 +168,8 @@ pub fn restorer(config: &Config, server: Option<&str>, options: Options) -> Resu
 
 /// Returns the Redis server programs: those named in `agent.toml`, then the installed ones.
 pub fn programs(config: &Config) -> Vec<PathBuf> {
-    let configured = config
-        .redis
+    let configured = SECTIONS
+        .of(config)
         .values()
         .filter_map(|instance| instance.server_program.clone());
     configured.chain(crate::restore::installed_programs()).collect()
@@ -177,6 +177,6 @@ pub fn programs(config: &Config) -> Vec<PathBuf> {
 
 /// Returns the `[redis.NAME]` section of `agent.toml`.
 fn instance<'c>(config: &'c Config, name: &str) -> Result<&'c InstanceConfig> {
-    named(&config.redis, name)
-        .ok_or_else(|| AgentError::no_section("redis", name, "with url = \"redis://127.0.0.1:6379\""))
+    named(SECTIONS.of(config), name)
+        .ok_or_else(|| no_section("redis", name, "with url = \"redis://127.0.0.1:6379\""))
 }

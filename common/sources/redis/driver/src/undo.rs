@@ -2,30 +2,32 @@
 
 use crate::{
     Driver,
+    config::SECTIONS,
     restore::{
         installed_programs,
         undo::{self, Recreated},
     },
 };
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, Name, SourceRef, StreamPosition, shell};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SourceRef, StreamPosition,
+    fault::{invalid, io},
+    shell,
+};
 use holdfast_engine::{
     config::Config,
     driver::{AgentUndoer, UndoLogin},
-    error::AgentError,
     setup::protect::record::AdminLogin,
+};
+use holdfast_job::{
+    event::EventId,
+    undo::{Order, Report},
 };
 use holdfast_net::durable;
 use holdfast_redis::InstanceConfig;
 use holdfast_restore::{
-    RestoreOptions,
-    events::EventId,
-    fault::{Result, invalid, io, lift},
-    shown,
-    undo::{
-        driver::{Destination, History, Prepared, Request, Undoer},
-        order::{Order, Report},
-    },
+    RestoreOptions, shown,
+    undo::driver::{Destination, History, Prepared, Request, Undoer},
 };
 use std::path::{Path, PathBuf};
 
@@ -43,7 +45,7 @@ impl Undoer for Driver {
             tls_ca_file: into.tls_ca_file,
             ..InstanceConfig::default()
         };
-        into.check().map_err(lift)?;
+        into.check()?;
         Ok(Box::new(FlushUndo {
             order: request.order,
             options: request.options,
@@ -58,10 +60,10 @@ impl Undoer for Driver {
 #[async_trait]
 impl AgentUndoer for Driver {
     fn has_server(&self, config: &Config, section: &Name) -> bool {
-        config.redis.contains_key(section)
+        SECTIONS.of(config).contains_key(section)
     }
 
-    fn try_login(&self, config: &Config, login: &UndoLogin) -> Result<(), AgentError> {
+    fn try_login(&self, config: &Config, login: &UndoLogin) -> Result<()> {
         Ok(undo::try_login(&instance(config, login)?)?)
     }
 
@@ -71,7 +73,7 @@ impl AgentUndoer for Driver {
         config: &Config,
         login: &UndoLogin,
         job_dir: PathBuf,
-    ) -> Result<Box<dyn Prepared>, AgentError> {
+    ) -> Result<Box<dyn Prepared>> {
         Ok(Box::new(FlushUndo {
             order: request.order,
             options: request.options,
@@ -84,8 +86,8 @@ impl AgentUndoer for Driver {
 }
 
 /// The server of an agent. The user of its backups may not write, so only the password of the default user is reused.
-fn instance(config: &Config, allowed: &UndoLogin) -> Result<InstanceConfig, AgentError> {
-    let (section, login) = (config.redis.get(&allowed.section), &allowed.login);
+fn instance(config: &Config, allowed: &UndoLogin) -> Result<InstanceConfig> {
+    let (section, login) = (SECTIONS.of(config).get(&allowed.section), &allowed.login);
     let mut instance = section.ok_or_else(|| allowed.no_section())?.clone();
     if instance.user.is_some() || *login != AdminLogin::default() {
         (instance.user, instance.password_file) = (login.user.clone(), login.password_file.clone());
@@ -133,13 +135,16 @@ impl Prepared for FlushUndo {
             again: self.order.again,
         };
         let undone = undo::run_checked(&base, dir.into(), options, request, self.order.skip_conflicts).await;
-        let undone = undone.map_err(lift).map_err(|fault| match (fault.kind, server) {
+        let undone =
+            undone.map_err(Fault::from).map_err(|fault| {
+                match (fault.kind, server) {
             (ErrorKind::Conflict, Some(server)) => fault.with_hint(format!(
                 "to copy the missing keys of all databases into this server anyway: {} --keys '*'{server}",
                 restore_before(source, flush)
             )),
             _ => fault,
-        })?;
+        }
+            })?;
         let mut report = Report::from(undone.outcome);
         report.base = Some(base.root().clear.snapshot);
         let notes = &mut report.outcome.notes;
@@ -163,7 +168,7 @@ impl Prepared for FlushUndo {
             && let Err(error) = save(path, lines.as_bytes(), durable::PRIVATE_FILE)
         {
             if server.is_some() {
-                return Err(lift(error));
+                return Err(Fault::from(error));
             }
             notes.push(format!("the conflicts could not be listed: {error}"));
         }

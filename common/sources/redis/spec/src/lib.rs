@@ -2,7 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod error;
 mod settings;
 
 pub use settings::{Method, ReadFrom, Settings};

@@ -1,7 +1,7 @@
 //! The `redis` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
-use crate::error::RedisError;
 use holdfast_core::Name;
+use holdfast_core::{Fault, fault};
 use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
@@ -52,9 +52,9 @@ impl SourceSettings for Settings {
 
 impl Settings {
     /// Rejects contradictory settings.
-    pub fn check(&self) -> Result<(), RedisError> {
+    pub fn check(&self) -> Result<(), Fault> {
         if self.continuous && self.method != Method::Replication {
-            return Err(RedisError::invalid(
+            return Err(fault::invalid(
                 "`continuous` requires `method: replication`, because other snapshots have no position in the replication stream",
             ));
         }

@@ -2,17 +2,18 @@
 
 use crate::{
     Driver,
+    config::{SECTIONS, VolumesConfig},
     restore::Manifest,
     restore_job,
     source::{self, client::Engine, directory, pending, selector},
 };
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, volumes::VolumesConfig},
+    config::{AnyTable, Config},
     driver::{AgentDriver, RestoreRequest, Watched},
-    error::{AgentError, Result, error_with_hint},
     restore::{RESTORED_ITEM, RESTORED_SELECTION},
     sources::{SourceKind, Work, findings, parse},
 };
@@ -23,6 +24,10 @@ use std::path::{Path, PathBuf};
 
 #[async_trait]
 impl AgentDriver for Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&SECTIONS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::Volumes(work.settings()?)))
     }
@@ -40,7 +45,7 @@ impl AgentDriver for Driver {
             restore_job::run(request.context, snapshot, section, &requested, options.clone()).await?;
         let mut restored = Vec::new();
         if !options.dry_run && requested.volumes.is_empty() {
-            let manifest = Manifest::of(snapshot).await.map_err(error_with_hint)?;
+            let manifest = Manifest::of(snapshot).await?;
             let selection = Vec::from_iter(serde_json::to_string(&manifest.selection).ok());
             restored.extend(findings(RESTORED_ITEM, manifest.volumes.into_keys().collect()));
             restored.extend(findings(RESTORED_SELECTION, selection));
@@ -57,7 +62,7 @@ impl AgentDriver for Driver {
         let settings: Settings = parse(&spec.settings)?;
         let name = settings.instance.as_ref().map_or(name, |name| name.as_str());
         let section = source::section(config, name)?;
-        section.check_on_change().map_err(AgentError::NotAllowed)?;
+        section.check_on_change().map_err(fault::denied)?;
         Ok(Box::pin(watched(settings, section)))
     }
 
@@ -88,7 +93,7 @@ impl AgentDriver for Driver {
 /// Locates the volumes that the section selects now.
 async fn watched(settings: Settings, section: &VolumesConfig) -> Result<Watched> {
     let engine = Engine::connect(&section.socket).await?;
-    let volumes = selector::select(section, &engine.volumes().await?.0).map_err(AgentError::Invalid)?;
+    let volumes = selector::select(section, &engine.volumes().await?.0).map_err(fault::invalid)?;
     let pid = engine.pid;
     let dirs: Vec<PathBuf> = blocking(move || {
         volumes

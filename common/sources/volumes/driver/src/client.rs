@@ -1,10 +1,10 @@
 //! Translates command-line options into a restore into Docker or Podman volumes, which only an agent can run.
 
 use crate::{Driver, restore::Options};
+use holdfast_core::{Result, fault::invalid};
 use holdfast_restore::{
     RestoreError,
     client::{ClientDriver, Events, Prepared, Request, to_json},
-    fault::{Result, invalid},
     restorer::{Report, RestoreJob, Restorer},
 };
 

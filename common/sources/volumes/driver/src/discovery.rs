@@ -1,15 +1,17 @@
 //! Matches the volumes of the container engines in `agent.toml` with their sources. No other engine is contacted.
 
-use crate::source::{
-    client::{Container, Engine, USUAL_SOCKETS, Volume},
-    directory, mounts,
-    selector::is_selected,
-    usage,
+use crate::{
+    config::SECTIONS,
+    source::{
+        client::{Container, Engine, USUAL_SOCKETS, Volume},
+        directory, mounts,
+        selector::is_selected,
+        usage,
+    },
 };
-use holdfast_core::escape;
+use holdfast_core::{Fault, Result, escape};
 use holdfast_engine::{
     detect::{Database, FOUND_MAX, find_database},
-    error::{AgentError, Result},
     setup::{coverage::HostSources as Host, discovery::attempt, endpoint::is_same_path},
 };
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
@@ -30,7 +32,7 @@ struct Found {
 /// Adds an item for each volume, and for each engine that has no section.
 pub(crate) fn add(host: &Host, report: &mut DiscoveryReport) {
     let mut sockets: Vec<&Path> = Vec::new();
-    for section in host.config.volumes.values() {
+    for section in SECTIONS.of(&host.config).values() {
         if !sockets.iter().any(|known| is_same_socket(known, &section.socket)) {
             sockets.push(&section.socket);
         }
@@ -85,7 +87,7 @@ fn add_bind_mounts(
     let mut binds = Vec::new();
     for (name, settings) in host.sources_of::<Settings>(KIND) {
         let instance = settings.instance.as_ref().unwrap_or(&name.source);
-        let section = host.config.volumes.get(instance);
+        let section = SECTIONS.of(&host.config).get(instance);
         if let Some(section) = section.filter(|section| is_same_socket(&section.socket, socket)) {
             let others = mounts::others(section, &volumes, containers).into_iter();
             binds.extend(others.filter(|mount| mount.volume.is_none()));
@@ -130,7 +132,7 @@ fn is_same_socket(a: &Path, b: &Path) -> bool {
 fn scan(runtime: &Handle, socket: &Path) -> Result<(Vec<Found>, Vec<Container>)> {
     let (pid, volumes, containers) = runtime.block_on(async {
         let engine = Engine::connect(socket).await?;
-        Ok::<_, AgentError>((engine.pid, engine.volumes().await?.0, engine.containers().await?))
+        Ok::<_, Fault>((engine.pid, engine.volumes().await?.0, engine.containers().await?))
     })?;
     let found = volumes.into_iter().filter_map(|volume| {
         let users: Vec<_> = containers
@@ -180,7 +182,7 @@ fn item(host: &Host, socket: &Path, found: &Found) -> DiscoveredItem {
     }
     for (name, settings) in host.sources_of::<Settings>(KIND) {
         let instance = settings.instance.as_ref().unwrap_or(&name.source);
-        let Some(section) = host.config.volumes.get(instance) else {
+        let Some(section) = SECTIONS.of(&host.config).get(instance) else {
             continue;
         };
         let is_consistent = match &found.content {

@@ -4,6 +4,7 @@
 
 mod agent;
 mod client;
+pub mod config;
 mod discovery;
 mod protect;
 pub mod restore;

@@ -2,20 +2,19 @@
 
 pub(crate) mod recovered;
 
-use crate::source::{
-    client::{Engine, USUAL_SOCKETS},
-    survey::Survey,
+use crate::{
+    config::{Quiesce, SECTIONS, VolumesConfig},
+    source::{
+        client::{Engine, USUAL_SOCKETS},
+        survey::Survey,
+    },
 };
 use async_trait::async_trait;
 use clap::Args;
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::{ErrorKind, Result, escape, fault};
 use holdfast_engine::{
-    config::{
-        drop_in::path_text,
-        volumes::{Quiesce, VolumesConfig},
-    },
+    config::drop_in::path_text,
     detect::mounts_of,
-    error::{AgentError, Result},
     running::SERVICE,
     setup::protect::{
         Service, denied,
@@ -116,9 +115,8 @@ async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<'a>> {
     record.paths = identity;
 
     // A repeated run keeps the settings that the section already has.
-    let mut config = host
-        .config
-        .volumes
+    let mut config = SECTIONS
+        .of(&host.config)
         .get(&record.name)
         .cloned()
         .unwrap_or_else(|| VolumesConfig {
@@ -146,14 +144,14 @@ async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<'a>> {
         config.pause_on_change = true;
         settings.insert("pause_on_change".into(), true.into());
     }
-    config.check().map_err(AgentError::Invalid)?;
+    config.check().map_err(fault::invalid)?;
     let mut survey = Survey::take(&engine, &config, &host.config.state_dir).await?;
     survey
         .check_mounts(&config, host.registrar.host_sources(&host.config, host.setups))
         .await?;
     survey.report_abandoned(&config, &host.config.state_dir);
     if args.on_change {
-        config.check_on_change().map_err(AgentError::Invalid)?;
+        config.check_on_change().map_err(fault::invalid)?;
         let roots: Vec<String> = survey
             .dirs
             .iter()
@@ -249,9 +247,8 @@ fn socket(host: &Host, args: &VolumesArgs) -> Result<PathBuf> {
     if let Some(socket) = &args.socket {
         return Ok(real_path(socket));
     }
-    let mut sockets: BTreeSet<_> = host
-        .config
-        .volumes
+    let mut sockets: BTreeSet<_> = SECTIONS
+        .of(&host.config)
         .values()
         .map(|section| real_path(&section.socket))
         .collect();

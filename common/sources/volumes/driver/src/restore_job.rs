@@ -1,6 +1,7 @@
 //! Restores a snapshot of volumes into new or existing volumes of a container engine.
 
 use crate::{
+    config::VolumesConfig,
     restore::{Manifest, Options, tree_path},
     source::{
         client::{Engine, Volume, failure},
@@ -9,14 +10,12 @@ use crate::{
         section,
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _, count_of, escape};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, count_of, escape, fault};
 use holdfast_engine::{
     blocking::blocking,
     cancel::CANCEL_POLL_INTERVAL,
-    config::volumes::VolumesConfig,
-    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
-    restore::{describe_problems, is_own_snapshot, privileges_finding},
+    restore::{describe_problems, privileges_finding},
 };
 use holdfast_repo::EntryKind;
 use holdfast_restore::{
@@ -110,7 +109,7 @@ pub(super) async fn run(
     let options = RestoreOptions {
         // The IDs are those of the containers, whatever accounts this host has.
         owners: Owners::ByNumber,
-        unprivileged: !(is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
+        unprivileged: options.unprivileged,
         ..options
     };
     let restorer = VolumeRestorer {
@@ -204,13 +203,13 @@ async fn allowed_targets(
 ) -> Result<Vec<Target>> {
     let source = &snapshot.root().clear.source;
     if !context.accepts(config.restore_from.as_deref(), source) {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "[volumes.{section}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
         )));
     }
-    let manifest = Manifest::of(snapshot).await.map_err(error_with_hint)?;
+    let manifest = Manifest::of(snapshot).await?;
     let names = || manifest.volumes.keys().map(String::as_str);
-    let mut pairs = requested.pairs().map_err(AgentError::Invalid)?;
+    let mut pairs = requested.pairs().map_err(fault::invalid)?;
     if pairs.is_empty() {
         pairs = names().zip(names()).collect();
     }
@@ -223,7 +222,7 @@ async fn allowed_targets(
             return Err(failure(ErrorKind::NotFound, text));
         };
         if !config.allows_restore_into(name) {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "restores into volume {name} are not allowed; add it to `restore_into` in [volumes.{section}] of agent.toml, or of agent.d/source-{section}.toml after `protect`, and reload the agent"
             )));
         }
@@ -292,7 +291,7 @@ async fn inspect(engine: &Engine, volume: Volume) -> Result<Existing> {
         let dir = directory::locate(&volume, pid)?;
         Ok(Existing {
             is_empty: directory::is_empty(&dir)?,
-            device: dir.metadata().map_err(AgentError::io("inspect", &dir))?.dev(),
+            device: dir.metadata().map_err(fault::io_at("inspect", &dir))?.dev(),
             volume,
             dir,
         })
@@ -334,20 +333,20 @@ fn refuse_emptying(snapshot: &Snapshot, targets: &[Target]) -> Result<()> {
 }
 
 /// The usual advice for a lack of space names options that a restore of volumes does not have.
-fn explain(error: RestoreError) -> AgentError {
+fn explain(error: RestoreError) -> Fault {
     match &error {
         RestoreError::NoRoom(space) => failure(
             error.kind(),
             format!("{space}; free space there, select fewer volumes with --volume, or add --no-space-check"),
         ),
-        _ => error_with_hint(error),
+        _ => Fault::from(error),
     }
 }
 
 /// The error for a target that has failed before anything was written.
-fn refusal(target: &Target, error: &AgentError) -> AgentError {
+fn refusal(target: &Target, error: &Fault) -> Fault {
     // The exit code must not be that of a partial result.
-    let kind = match error.kind() {
+    let kind = match error.kind {
         ErrorKind::Partial => ErrorKind::Conflict,
         kind => kind,
     };
@@ -359,7 +358,7 @@ fn refusal(target: &Target, error: &AgentError) -> AgentError {
 
 /// The error for a target that may have been changed. It names the snapshot, because `on_change` may soon back up the
 /// incomplete volume.
-fn interrupted(snapshot: &Snapshot, target: &Target, error: &AgentError, done: &[String]) -> AgentError {
+fn interrupted(snapshot: &Snapshot, target: &Target, error: &Fault, done: &[String]) -> Fault {
     let root = &snapshot.root().clear;
     let mut text = format!(
         "volume {}: {error}; it may be incomplete, so repeat the restore of {}@{} with --replace before you use it",
@@ -368,7 +367,7 @@ fn interrupted(snapshot: &Snapshot, target: &Target, error: &AgentError, done: &
     if !done.is_empty() {
         text += &format!("; already restored: {}", done.join(", "));
     }
-    failure(error.kind(), text)
+    failure(error.kind, text)
 }
 
 struct VolumeRestorer<'r> {

@@ -1,14 +1,15 @@
 //! Discovery and `protect`.
 
 use crate::{
-    Driver, discovery,
+    Driver,
+    config::SECTIONS,
+    discovery,
     protect::{VolumesArgs, recovered},
 };
 use async_trait::async_trait;
-use holdfast_core::Name;
+use holdfast_core::{Name, Result};
 use holdfast_engine::{
     config::Config,
-    error::Result,
     setup::{
         SetupDriver,
         coverage::HostSources,
@@ -33,7 +34,7 @@ impl SetupDriver for Driver {
     }
 
     fn has_section(&self, config: &Config, name: &Name) -> bool {
-        config.volumes.contains_key(name)
+        SECTIONS.of(config).contains_key(name)
     }
 
     async fn recovered(&self, data: &Recovered<'_>) -> Result<Box<dyn Service>> {

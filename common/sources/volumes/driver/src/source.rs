@@ -11,18 +11,18 @@ pub mod suspended;
 mod suspension;
 pub mod usage;
 
-use crate::restore::{
-    MANIFEST_LEN_MAX, MANIFEST_PATH, Manifest, RecordedSelection, RecordedVolume, tree_path,
+use crate::{
+    config::{SECTIONS, VolumesConfig},
+    restore::{MANIFEST_LEN_MAX, MANIFEST_PATH, Manifest, RecordedSelection, RecordedVolume, tree_path},
 };
 use async_trait::async_trait;
 use client::{Engine, Volume, failure};
-use holdfast_core::{ErrorKind, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_driver_files::source as files;
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, default_scratch, named, volumes::VolumesConfig},
+    config::{Config, default_scratch},
     engine::{Outcome, StreamProducer},
-    error::{AgentError, Result},
     job_context::JobContext,
     selection::Selection,
     setup::coverage::HostSources,
@@ -116,7 +116,7 @@ impl SourceKind for Volumes {
 
 /// Returns the section `[volumes.NAME]`.
 pub fn section<'c>(config: &'c Config, name: &str) -> Result<&'c VolumesConfig> {
-    named(&config.volumes, name).ok_or_else(|| AgentError::no_section("volumes", name, ""))
+    SECTIONS.section(config, name)
 }
 
 struct Backup {
@@ -221,7 +221,7 @@ impl Backup {
         );
         let mut selection = blocking(move || Selection::open(&spec, &allow, &own_dirs)).await?;
         if let Some(missing) = selection.missing.pop() {
-            return Err(AgentError::io("open", &missing.path)(missing.reason));
+            return Err(fault::io_at("open", &missing.path)(missing.reason));
         }
         for (root, volume) in selection.roots.iter_mut().zip(&survey.volumes) {
             root.path = tree_path(&volume.name).into();

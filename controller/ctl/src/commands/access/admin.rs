@@ -8,22 +8,20 @@
 //!
 //! The certificates of one administrator are numbered. That number is the certificate's *incarnation*.
 
-use crate::{
-    cli::access::RenewArgs,
-    cluster::bytes_of,
-    context::Context,
-    error::{Result, denied, invalid, lift, lift_display, not_found},
-    output,
-    rows::VaultRow,
+use crate::{cli::access::RenewArgs, cluster::bytes_of, context::Context, output, rows::VaultRow};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result,
+    fault::{denied, invalid, not_found},
+    limits, message, unix_millis,
 };
-use holdfast_core::{ErrorKind, Name, limits, message, unix_millis};
 use holdfast_net::{
-    Fault, Identity, Role,
+    Identity, Role,
     address::with_port,
     client::{ClientTls, ConnectOptions, connect},
     keys::{SealingKey, TlsKey},
     kit::{KIT_ADMIN as KIT, RecoveryKit},
     pki::{TlsIdentity, ends_at},
+    status::from_status,
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use std::path::{Path, PathBuf};
@@ -32,12 +30,12 @@ type Control = ControlServiceClient<holdfast_net::client::Connection>;
 
 pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     let existing = load_admin_context(&dir)?;
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let kit = RecoveryKit::load(&args.kit)?;
     if let Some(context) = &existing {
         check_same_cluster(&kit, context)?;
     }
     let addresses = match (&args.address, &existing) {
-        (Some(address), _) => vec![with_port(address).map_err(lift)?],
+        (Some(address), _) => vec![with_port(address)?],
         (None, Some(context)) => context.addresses.clone(),
         (None, None) => {
             return Err(
@@ -48,13 +46,13 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     };
 
     // Ask the controllers for the known administrators and for the certificate request of their new CA.
-    let kit_identity = issue(&kit, KIT.parse().map_err(lift_display)?, 1)?;
+    let kit_identity = issue(&kit, KIT.parse().map_err(invalid)?, 1)?;
     let renewal = match connect_for_renewal(&kit, &addresses, &kit_identity).await {
         Ok(mut control) => control
             .begin_renewal(v1::BeginRenewalRequest {})
             .await
             .map(tonic::Response::into_inner)
-            .map_err(Fault::from),
+            .map_err(from_status),
         Err(fault) => Err(fault),
     };
     // An existing context can be renewed even if the controllers are unreachable.
@@ -77,7 +75,7 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
 
     // Present the new certificate to the controllers, and renew their CA.
     let actor = context.tls.identity().actor();
-    let until = output::short_time(unix_millis(context.tls.expires_at().map_err(lift)?));
+    let until = output::short_time(unix_millis(context.tls.expires_at()?));
     let renewal = match renewal {
         Ok(renewal) => renewal,
         Err(fault) => {
@@ -190,19 +188,16 @@ pub(crate) fn check_name(name: &Name) -> Result<()> {
 
 /// Issues an administrator certificate with the kit's root CA. `incarnation` numbers the certificates of one name.
 pub(crate) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<TlsIdentity> {
-    let key = TlsKey::generate().map_err(lift)?;
-    let request = key.certificate_request().map_err(lift)?;
+    let key = TlsKey::generate()?;
+    let request = key.certificate_request()?;
     let identity = Identity {
         cluster: kit.cluster,
         role: Role::Admin,
         name,
         incarnation,
     };
-    let chain = kit
-        .root
-        .issue_admin(&identity, &request, holdfast_core::now())
-        .map_err(lift)?;
-    TlsIdentity::new(chain, key).map_err(lift)
+    let chain = kit.root.issue_admin(&identity, &request, holdfast_core::now())?;
+    TlsIdentity::new(chain, key).map_err(Fault::from)
 }
 
 /// Connects for a renewal. The controllers' certificates may have expired, so no secret may be sent over this
@@ -212,10 +207,8 @@ async fn connect_for_renewal(
     addresses: &[String],
     identity: &TlsIdentity,
 ) -> Result<Control> {
-    let tls = ClientTls::for_renewal(identity, kit.root.certificate()).map_err(lift)?;
-    let connection = connect(addresses, &tls, &ConnectOptions::default())
-        .await
-        .map_err(lift)?;
+    let tls = ClientTls::for_renewal(identity, kit.root.certificate())?;
+    let connection = connect(addresses, &tls, &ConnectOptions::default()).await?;
     Ok(ControlServiceClient::new(connection).max_decoding_message_size(limits::MESSAGE_MAX))
 }
 
@@ -227,7 +220,7 @@ fn only_admin(known: &[v1::AdminIncarnation]) -> Result<Name> {
         .filter(|name| *name != KIT)
         .collect();
     let hint: String = match names.as_slice() {
-        [only] => return only.parse().map_err(lift_display),
+        [only] => return only.parse().map_err(invalid),
         [] => "specify --admin NAME, with the name that was passed to `init` (default: admin)".into(),
         _ => format!("specify --admin NAME; known administrators: {}", names.join(", ")),
     };
@@ -243,7 +236,7 @@ pub(crate) fn context_with(
     addresses: Vec<String>,
 ) -> Result<Context> {
     // The keys may have been rotated from a recreated context, which signs with a key that is derived from the kit.
-    let admin_public_keys = kit.trusted_signers().map_err(lift)?;
+    let admin_public_keys = kit.trusted_signers()?;
     if let Some(context) = existing {
         return Ok(Context {
             tls,
@@ -261,7 +254,7 @@ pub(crate) fn context_with(
         admin_public_keys,
         tls,
         root: kit.root.certificate().clone(),
-        signing: kit.replacement_signing_key().map_err(lift)?,
+        signing: kit.replacement_signing_key()?,
         sealing: SealingKey::generate(),
     })
 }
@@ -270,19 +263,20 @@ pub(crate) fn context_with(
 async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64> {
     let issuing_ca = kit
         .root
-        .certify_issuing_ca(kit.cluster, csr, holdfast_core::now())
-        .map_err(lift)?;
+        .certify_issuing_ca(kit.cluster, csr, holdfast_core::now())?;
     let mut control = connect_for_renewal(kit, &context.addresses, &context.tls).await?;
     control
         .finish_renewal(v1::FinishRenewalRequest {
             issuing_ca_der: bytes_of(&issuing_ca),
             signing_key: bytes_of(&context.signing.public().0),
         })
-        .await?;
+        .await
+        .map_err(from_status)?;
     // Each follower has an issuing CA of its own. Witnesses have none.
     let members = control
         .list_members(v1::ListRequest::default())
-        .await?
+        .await
+        .map_err(from_status)?
         .into_inner()
         .members;
     for member in members
@@ -298,7 +292,11 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
         }
     }
     // Decrypt with the kit the vault keys that the context lacks.
-    let vaults = control.list_vaults(v1::ListVaultsRequest {}).await?.into_inner();
+    let vaults = control
+        .list_vaults(v1::ListVaultsRequest {})
+        .await
+        .map_err(from_status)?
+        .into_inner();
     for vault in vaults.vaults {
         let vault = VaultRow::try_from(vault)?;
         if context
@@ -312,7 +310,7 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
             }
         }
     }
-    Ok(unix_millis(ends_at(&issuing_ca).map_err(lift)?))
+    Ok(unix_millis(ends_at(&issuing_ca)?))
 }
 
 #[cfg(test)]

@@ -4,10 +4,9 @@ use super::source_members;
 use crate::{
     cli::AgentCommand,
     cluster::{Cluster, Control, bytes_of, request_id},
-    error::Result,
     output,
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, Result};
 use holdfast_proto::v1;
 
 pub(crate) async fn run(cluster: &Cluster, command: AgentCommand) -> Result<()> {

@@ -4,11 +4,15 @@ use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, Control, pages, request_id},
     effects,
-    error::{Result, not_found, unsupported},
     output::{self, Format, Row, columns},
 };
 use holdfast_client::row;
-use holdfast_core::{escape, escape_lines, message};
+use holdfast_core::{
+    Result, escape, escape_lines,
+    fault::{not_found, unsupported},
+    message,
+};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
 use serde_json::json;
@@ -67,7 +71,12 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> 
     let required = AtomicBool::new(false);
     let approvals = pages(|after| async {
         let request = v1::ListApprovalsRequest { after };
-        let response = cluster.control().list_approvals(request).await?.into_inner();
+        let response = cluster
+            .control()
+            .list_approvals(request)
+            .await
+            .map_err(from_status)?
+            .into_inner();
         required.store(response.required, Ordering::Relaxed);
         Ok((response.approvals, response.next))
     })

@@ -15,12 +15,15 @@ use crate::{
     cli::{AuditArgs, AuditCommand, RestoreArgs},
     cluster::{Cluster, Control},
     commands::connect,
-    error::{Result, conflict, findings, invalid, io, lift, unsupported},
     output::{self, Format, count_of},
     rows::AuditRow,
 };
 use file::{Export, Header};
-use holdfast_core::{ClusterId, message};
+use holdfast_core::{
+    ClusterId, Result,
+    fault::{conflict, findings, invalid, io, unsupported},
+    message,
+};
 use holdfast_net::{
     audit::{Break, Head, Record},
     audit_copy, durable, pem,
@@ -183,7 +186,7 @@ fn verify_file(path: &Path, ca: Option<&Path>, earlier: Option<Export>) -> Resul
         }
         return verifier.finish(None);
     };
-    let roots = pem::certificates(&durable::read_text(ca, CA_FILE_MAX).map_err(lift)?).map_err(lift)?;
+    let roots = pem::certificates(&durable::read_text(ca, CA_FILE_MAX)?)?;
     let root = roots
         .first()
         .ok_or_else(|| invalid(format!("{} contains no certificate", ca.display())))?;

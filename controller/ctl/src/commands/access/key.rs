@@ -10,12 +10,15 @@ use crate::{
     cli::{KeyArgs, KeyCommand},
     cluster::{Cluster, Control, bytes_of, request_id, retry},
     commands::get,
-    error::{Result, conflict, denied, fault, lift, lift_display, not_found},
     output::{self, Format, count_of},
     rows::{AgentRow, VaultRow},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, message};
-use holdfast_net::{Fault, keys::SealingRecipient, sealed};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SourceRef,
+    fault::{conflict, denied, invalid, not_found},
+    message,
+};
+use holdfast_net::{keys::SealingRecipient, sealed};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 use serde::Serialize;
@@ -43,7 +46,7 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
         KeyCommand::Rotate(args) => {
             let (vault, keys) = open_vault(cluster, &args.vault).await?;
             check_no_agent_is_ahead(&agents_of(cluster, &vault).await?, &keys)?;
-            let keys = keys.rotated().map_err(lift)?;
+            let keys = keys.rotated()?;
             publish(cluster, &vault, &args.vault, &keys).await?;
             message!(
                 "note: to read new backups, users with keys need new credentials, and other administrators must run \
@@ -182,9 +185,7 @@ async fn send_grants(
     for agent in own {
         if let Some(recipient) = recipient(&agent, keys) {
             grants.push(v1::AgentGrant {
-                sealed_keys: sealed::age_seal(&keys.encode(), &[recipient])
-                    .map_err(lift)?
-                    .into(),
+                sealed_keys: sealed::age_seal(&keys.encode(), &[recipient])?.into(),
                 sealing_key: agent.keys.sealing.into(),
                 agent: agent.name,
             });
@@ -217,7 +218,7 @@ async fn send_grants(
             let source = &shared.source;
             // Otherwise, a controller could have the keys sent to any host by listing it as a member.
             if keys.endorse_shared(source, &agent.keys.sealing) == shared.approval[..] {
-                share_keys(cluster, &source.parse().map_err(lift_display)?, agent, keys).await?;
+                share_keys(cluster, &source.parse().map_err(invalid)?, agent, keys).await?;
             } else {
                 message!(
                     "warning: no keys were sent to agent {}: no administrator has approved it, so the controller may be \
@@ -260,7 +261,7 @@ pub(super) async fn share_keys(
     })?;
     let (source, sealed_keys) = (
         source.to_string(),
-        sealed::age_seal(&keys.encode(), &[recipient]).map_err(lift)?,
+        sealed::age_seal(&keys.encode(), &[recipient])?,
     );
     let request = v1::ChangeSourceMemberRequest {
         request_id: request_id(),
@@ -367,5 +368,5 @@ fn require_current_keys(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
             }
         )
     };
-    Err(fault(kind, text).with_hint(most_urgent.remedy()))
+    Err(Fault::new(kind, text).with_hint(most_urgent.remedy()))
 }

@@ -5,11 +5,14 @@ use crate::{
     cli::{MemberArgs, MembersArgs},
     cluster::{Cluster, Control, request_id},
     commands::get,
-    error::{Result, denied, fault, lift_display, not_found},
     output,
     rows::AgentRow,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, VaultId, message};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SourceRef, VaultId,
+    fault::{denied, invalid, not_found},
+    message,
+};
 use holdfast_net::retry::Backoff;
 use holdfast_proto::v1;
 use serde_json::json;
@@ -26,7 +29,7 @@ pub(super) async fn add(cluster: &Cluster, args: &MembersArgs) -> Result<()> {
         .map(|name| find(&all, name))
         .collect::<Result<_>>()?;
     let vault = vault_of(cluster, source, &all).await?;
-    let name: Name = cluster.vault(vault).await?.name.parse().map_err(lift_display)?;
+    let name: Name = cluster.vault(vault).await?.name.parse().map_err(invalid)?;
     for agent in agents {
         if agent.vault == vault {
             change(cluster, source, &agent.name, "add").await?;
@@ -52,7 +55,9 @@ pub(super) async fn add(cluster: &Cluster, args: &MembersArgs) -> Result<()> {
     while let Some(agent) = get::agents(cluster).await?.into_iter().find(is_unconfirmed) {
         if !backoff.pause().await {
             let text = format!("agent {} is a member, but has not confirmed the keys", agent.name);
-            return Err(fault(ErrorKind::Partial, text).with_hint("upgrade that agent, and check its log"));
+            return Err(
+                Fault::new(ErrorKind::Partial, text).with_hint("upgrade that agent, and check its log")
+            );
         }
     }
     output::report_as(

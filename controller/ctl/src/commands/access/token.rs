@@ -8,10 +8,13 @@ use crate::{
     cli::{OutputArgs, TokenArgs, TokenCommand},
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::connect,
-    error::{Result, conflict, invalid, lift},
     output::{self, Format},
 };
-use holdfast_core::{Name, limits, message};
+use holdfast_core::{
+    Name, Result,
+    fault::{conflict, invalid},
+    limits, message,
+};
 use holdfast_net::{Role, client::are_loopback, durable, pki::Fingerprint, token::JoinToken};
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -85,7 +88,7 @@ fn new_token(cluster: &Cluster, args: &TokenArgs) -> Result<JoinToken> {
         name: args.name.clone(),
         role: args.role,
         vault: None,
-        secret: JoinToken::new_secret().map_err(lift)?,
+        secret: JoinToken::new_secret()?,
         expires_at: 0,
     })
 }
@@ -103,7 +106,7 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
         .as_ref()
         .map(|vault| (vault.keys.vault(), vault.name.clone()));
     let wrapped = match &vault {
-        Some(vault) => token.wrap(&vault.keys.encode()).map_err(lift)?,
+        Some(vault) => token.wrap(&vault.keys.encode())?,
         None => Vec::new(),
     };
     let request = v1::CreateTokenRequest {
@@ -198,7 +201,7 @@ fn output_token(args: &TokenArgs, token: &JoinToken, vault: Option<&AgentVault>)
     match &args.out {
         Some(out) => {
             let line = Zeroizing::new(format!("{}\n", *text));
-            durable::create(out, line.as_bytes(), durable::PRIVATE_FILE).map_err(lift)?;
+            durable::create(out, line.as_bytes(), durable::PRIVATE_FILE)?;
             if is_machine_readable {
                 output::report(&output::value(&created, format)?);
                 return Ok(());

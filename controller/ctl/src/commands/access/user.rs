@@ -5,12 +5,15 @@ use crate::{
     cli::{CreateUserArgs, OutputArgs, UserCommand},
     cluster::{Cluster, Control, request_id},
     commands::{cluster::address, get},
-    error::{Result, conflict, denied, internal, io, lift, lift_display, not_found},
     output::{self, Format, columns},
 };
 use holdfast_client::row;
-use holdfast_core::{Name, message};
-use holdfast_net::{Fault, durable, keys::TlsKey, pki::TlsIdentity};
+use holdfast_core::{
+    Fault, Name, Result,
+    fault::{conflict, denied, internal, invalid, io, not_found},
+    message,
+};
+use holdfast_net::{durable, keys::TlsKey, pki::TlsIdentity};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 use serde::Serialize;
@@ -47,10 +50,7 @@ async fn reissue(cluster: &Cluster, name: Name, out: PathBuf, output: OutputArgs
         );
         return Err(conflict(text));
     }
-    let vaults = user
-        .vaults
-        .iter()
-        .map(|vault| vault.parse().map_err(lift_display));
+    let vaults = user.vaults.iter().map(|vault| vault.parse().map_err(invalid));
     let args = CreateUserArgs {
         name,
         vault: vaults.collect::<Result<_>>()?,
@@ -75,7 +75,7 @@ async fn create(cluster: &Cluster, args: &CreateUserArgs, reissue: bool) -> Resu
     } else {
         Vec::new()
     };
-    durable::create_private_dir(&args.out).map_err(lift)?;
+    durable::create_private_dir(&args.out)?;
     let (user, tls) = enrol(cluster, args, reissue).await.inspect_err(|_| {
         // The directory is still empty. If it cannot be removed, the next attempt reports it.
         let _ = std::fs::remove_dir(&args.out);
@@ -110,7 +110,7 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
     let notes = cluster.context.vault_notes()?;
     let mut granted = Vec::new();
     for vault in get::vaults(cluster).await? {
-        let name: Name = vault.name.parse().map_err(lift_display)?;
+        let name: Name = vault.name.parse().map_err(invalid)?;
         if !names.is_empty() && !names.contains(&name) {
             continue;
         }
@@ -137,20 +137,20 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
 
 /// Creates the user in the cluster, and returns the user with a new TLS key and certificate.
 async fn enrol(cluster: &Cluster, args: &CreateUserArgs, reissue: bool) -> Result<(UserRow, TlsIdentity)> {
-    let key = TlsKey::generate().map_err(lift)?;
+    let key = TlsKey::generate()?;
     let request = v1::CreateUserRequest {
         request_id: request_id(),
         name: args.name.to_string(),
         role: args.role.clone(),
         vaults: args.vault.iter().map(Name::to_string).collect(),
         lifetime_ms: args.expires,
-        csr_der: key.certificate_request().map_err(lift)?.into(),
+        csr_der: key.certificate_request()?.into(),
         has_keys: args.keys,
         reissue,
     };
     let response = cluster.call(Control::create_user, &request).await?;
     let chain = response.chain_der.into_iter().map(Vec::from).collect();
-    let tls = TlsIdentity::from_der_chain(chain, key).map_err(lift)?;
+    let tls = TlsIdentity::from_der_chain(chain, key)?;
     Ok((response.user.ok_or_else(no_user)?.into(), tls))
 }
 

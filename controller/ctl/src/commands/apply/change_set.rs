@@ -9,10 +9,8 @@ use crate::{
     cluster::{Cluster, Control},
     commands::stores,
     document::Document,
-    error::{Result, lift_display},
 };
-use holdfast_core::{ErrorKind, Name};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault, Name, Result, fault::invalid};
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -173,7 +171,7 @@ impl ChangeSet {
             Document::Store(store) => {
                 request.store = Some(stores::put_request(store, self.credentials.get(&store.name))?);
             }
-            Document::Policy(policy) => request.policy = policy.to_json().map_err(lift_display)?,
+            Document::Policy(policy) => request.policy = policy.to_json().map_err(invalid)?,
             _ => return Ok(unchecked()),
         }
         for other in &self.documents {

@@ -1,6 +1,6 @@
 //! The endpoint and keys of a bucket, as they are sent to the controller.
 
-use crate::error::{Result, invalid};
+use holdfast_core::{Result, fault::invalid};
 use holdfast_store::StoreKind;
 use zeroize::Zeroizing;
 

@@ -1,11 +1,8 @@
 //! Checks the references between sources of one kind.
 
 use super::{json, sources};
-use crate::{
-    cluster::Cluster,
-    document::Document,
-    error::{Result, invalid},
-};
+use crate::{cluster::Cluster, document::Document};
+use holdfast_core::{Result, fault::invalid};
 use holdfast_kind::document::Sources;
 use serde_json::Value;
 

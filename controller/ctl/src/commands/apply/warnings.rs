@@ -4,10 +4,9 @@ use super::json;
 use crate::{
     document::Document,
     effects::{self, Coverage, RELEASE_COMMITS},
-    error::{Result, conflict},
     rows::SourceRow,
 };
-use holdfast_core::{Name, message};
+use holdfast_core::{Name, Result, fault::conflict, message};
 use holdfast_policy::{Policy, STANDARD};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -4,11 +4,10 @@ use super::job;
 use crate::{
     cluster::{Cluster, Control, job_id, request_id, wire_source},
     commands::{get, status::Recoverable},
-    error::{Result, conflict, fault},
     output::{self, Format, count_of},
     rows::{CheckFinding, SourceMemberRow},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, message};
+use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef, fault::conflict, message};
 use holdfast_policy::format_duration;
 use holdfast_proto::{node_role, v1};
 use serde::Serialize;
@@ -170,7 +169,7 @@ pub(crate) async fn run(
     )?;
     match findings.len() {
         0 => Ok(()),
-        count => Err(fault(
+        count => Err(Fault::new(
             ErrorKind::Findings,
             format!("{source}: {} to fix", count_of(count, "problem")),
         )),

@@ -7,10 +7,13 @@ use crate::{
     commands::apply,
     document::{self, Document, SourceDocument},
     effects::{self, Coverage},
-    error::{Result, conflict, invalid, lift_display, not_found},
     rows::SourceRow,
 };
-use holdfast_core::{escape, message};
+use holdfast_core::{
+    Result, escape,
+    fault::{conflict, invalid, not_found},
+    message,
+};
 use serde_json::Value;
 
 pub(crate) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result<()> {
@@ -67,7 +70,7 @@ async fn extend(cluster: &Cluster, args: &CreateBackupArgs, existing: Option<&So
             "the stored document of source {source} is not usable"
         )));
     }
-    let before: Value = serde_json::from_str(&stored.to_json()?).map_err(lift_display)?;
+    let before: Value = serde_json::from_str(&stored.to_json()?).map_err(invalid)?;
     let mut after = before.clone();
     for (key, items) in [("/files/roots", &args.roots), ("/files/exclude", &args.exclude)] {
         let Some(list) = after.pointer_mut(key).and_then(Value::as_array_mut) else {

@@ -3,11 +3,14 @@
 use super::job;
 use crate::{
     cluster::{Cluster, Control, request_id},
-    error::{Result, fault, lift_display, not_found},
     output::{self, Format},
     rows::{GroupRow, GroupRunRow},
 };
-use holdfast_core::{ErrorKind, Name, escape, message};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, escape,
+    fault::{invalid, not_found},
+    message,
+};
 use holdfast_policy::GroupDocument;
 use holdfast_proto::{group_run_state, v1};
 use std::time::{Duration, Instant};
@@ -23,7 +26,7 @@ const RECENT_RUNS: u32 = 16;
 pub(crate) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(bool, bool)> {
     let request = v1::PutGroupRequest {
         request_id: request_id(),
-        document: serde_json::to_string(document).map_err(lift_display)?,
+        document: serde_json::to_string(document).map_err(invalid)?,
     };
     let response = cluster.call(Control::put_group, &request).await?;
     Ok((response.created, response.changed))
@@ -106,7 +109,7 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
         _ if run.members.iter().any(|member| member.snapshot.is_some()) => ErrorKind::Partial,
         _ => ErrorKind::Unavailable,
     };
-    Err(fault(kind, escape(&run.summary())).with_hint(format!("holdfastctl describe group-runs {name}")))
+    Err(Fault::new(kind, escape(&run.summary())).with_hint(format!("holdfastctl describe group-runs {name}")))
 }
 
 fn describe(run: &GroupRunRow) -> String {
@@ -153,7 +156,7 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
         biased;
         _ = tokio::signal::ctrl_c() => {
             let text = format!("stopped waiting; run {number} of group {name} continues");
-            Err(fault(ErrorKind::Interrupted, text).with_hint(format!("holdfastctl get group-runs {name}")))
+            Err(Fault::new(ErrorKind::Interrupted, text).with_hint(format!("holdfastctl get group-runs {name}")))
         }
         outcome = following => outcome,
     }

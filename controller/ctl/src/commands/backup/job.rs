@@ -4,13 +4,16 @@ use super::run_notes;
 use crate::{
     cluster::{Cluster, bytes_of},
     commands::{restore::on_agent, stores::verify::test_restore},
-    error::{Result, conflict, corrupt, fault, invalid, unavailable},
     output::{self, Format, bytes, count_of},
     progress::Progress,
     rows::JobRow,
 };
-use holdfast_core::{ErrorKind, JobId, message};
-use holdfast_net::Fault;
+use holdfast_core::{
+    ErrorKind, Fault, JobId, Result,
+    fault::{conflict, corrupt, invalid, unavailable},
+    message,
+};
+use holdfast_net::status::from_status;
 use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -67,7 +70,7 @@ pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     tokio::select! {
         outcome = follow_with_reconnects(cluster, job) => outcome,
         _ = tokio::signal::ctrl_c() => {
-            Err(fault(ErrorKind::Interrupted, format!("stopped waiting; job {job} continues"))
+            Err(Fault::new(ErrorKind::Interrupted, format!("stopped waiting; job {job} continues"))
                 .with_hint(format!("holdfastctl job watch {job}, or holdfastctl job cancel {job}")))
         }
     }
@@ -107,16 +110,21 @@ async fn watch_once(
     let request = v1::WatchJobRequest {
         job: bytes_of(job.as_bytes()),
     };
-    let mut stream = cluster.control().watch_job(request).await?.into_inner();
+    let mut stream = cluster
+        .control()
+        .watch_job(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     // Set while the job is queued. If no update then arrives within `QUEUED_NOTICE_DELAY`, the user is told which agent
     // the job is waiting for.
     let mut queued_job: Option<JobRow> = None;
     let mut is_checkpoint_reported = false;
     loop {
         let message = match queued_job.take() {
-            None => stream.message().await?,
+            None => stream.message().await.map_err(from_status)?,
             Some(row) => match tokio::time::timeout(QUEUED_NOTICE_DELAY, stream.message()).await {
-                Ok(message) => message?,
+                Ok(message) => message.map_err(from_status)?,
                 Err(_) if row.attempt > 1 => {
                     message!(
                         "note: the job was interrupted, for example because it yielded to a lock, and attempt {} starts \
@@ -124,7 +132,7 @@ async fn watch_once(
                         row.attempt,
                         row.agent
                     );
-                    stream.message().await?
+                    stream.message().await.map_err(from_status)?
                 }
                 Err(_) => {
                     message!(
@@ -133,7 +141,7 @@ async fn watch_once(
                         row.state,
                         row.agent
                     );
-                    stream.message().await?
+                    stream.message().await.map_err(from_status)?
                 }
             },
         };

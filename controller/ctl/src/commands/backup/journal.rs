@@ -2,10 +2,9 @@
 
 use crate::{
     cluster::{Cluster, Control, request_id, wire_source},
-    error::Result,
     output::{Format, report_as},
 };
-use holdfast_core::{Name, SourceRef, message};
+use holdfast_core::{Name, Result, SourceRef, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 

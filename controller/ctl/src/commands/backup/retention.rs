@@ -2,11 +2,11 @@
 
 use crate::{
     cluster::{Cluster, Control, request_id, wire_source},
-    error::Result,
     output::{self, Format, report_as},
     rows::RetentionRow,
 };
-use holdfast_core::{SourceRef, message};
+use holdfast_core::{Result, SourceRef, message};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -15,7 +15,12 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     let request = v1::PlanRetentionRequest {
         source: Some(wire_source(source)),
     };
-    let response = cluster.control().plan_retention(request).await?.into_inner();
+    let response = cluster
+        .control()
+        .plan_retention(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let rows = response.snapshots.into_iter().map(RetentionRow::try_from);
     let rows: Vec<RetentionRow> = rows.collect::<Result<_>>()?;
     output::print(&output::rows(&rows, format)?)?;

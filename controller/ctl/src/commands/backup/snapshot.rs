@@ -3,11 +3,14 @@
 use crate::{
     address::{At, lacks_zone, parse_at},
     cluster::{Cluster, Control, bytes_of, request_id},
-    error::{Result, invalid, not_found},
     output::{Format, report_as, short_time, time},
     selector::resolve_id,
 };
-use holdfast_core::{SnapshotId, message};
+use holdfast_core::{
+    Result, SnapshotId,
+    fault::{invalid, not_found},
+    message,
+};
 use holdfast_proto::v1;
 use serde::Serialize;
 

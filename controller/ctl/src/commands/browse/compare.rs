@@ -10,11 +10,10 @@ use crate::{
     address::Address,
     cluster::Cluster,
     commands::data::Opener,
-    error::{Result, fault, findings, lift},
     output::{self, Format, columns, count_of},
 };
 use holdfast_client::latest::Purpose;
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::{ErrorKind, Fault, Result, fault::findings, message};
 use holdfast_repo::Entry;
 use holdfast_restore::{Change, Difference, Snapshot, TreeEntry, compare, shown};
 use serde::Serialize;
@@ -166,7 +165,7 @@ pub(crate) async fn run(
         None => {
             let mut sink = found.sink();
             let visit = move |difference: Difference| sink(DifferenceRow::from(difference));
-            compare(&before, &after, visit).await.map_err(lift)?;
+            compare(&before, &after, visit).await?;
             bounded(found.take(), "differences")?
         }
         Some(options) => rows_with_text(&before, &after, options).await?,
@@ -202,7 +201,7 @@ async fn rows_with_text(
     options: TextOptions,
 ) -> Result<Vec<DifferenceRow>> {
     let found = Collector::new();
-    compare(before, after, found.sink()).await.map_err(lift)?;
+    compare(before, after, found.sink()).await?;
     let (mut rows, mut text_len) = (Vec::new(), 0);
     for difference in bounded(found.take(), "differences")? {
         let (path, old, new) = match &difference {
@@ -221,7 +220,7 @@ async fn rows_with_text(
         text_len += text.len();
         if text_len > TEXT_MAX {
             let message = format!("the text differences exceed {} MiB", TEXT_MAX >> 20);
-            return Err(fault(ErrorKind::TooLarge, message)
+            return Err(Fault::new(ErrorKind::TooLarge, message)
                 .with_hint("omit --text, and read single files with `cat`"));
         }
         rows.push(DifferenceRow {

@@ -6,12 +6,11 @@ use crate::{
     cli::FindArgs,
     cluster::Cluster,
     commands::data::Opener,
-    error::{Result, fault, not_found},
     output::{self, Format, columns, count_of},
     rows::SnapshotRow,
 };
 use holdfast_client::search::search;
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, Fault, Result, SnapshotId, SourceRef, fault::not_found};
 use holdfast_restore::{
     find::{Query, Version},
     shown,
@@ -111,7 +110,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
             "{} of the backups could not be searched",
             count_of(unreadable, "part")
         );
-        return Err(fault(ErrorKind::Partial, text).with_hint(
+        return Err(Fault::new(ErrorKind::Partial, text).with_hint(
             "check for missing keys with `holdfastctl key status`, and for damage with `holdfastctl verify`",
         ));
     }

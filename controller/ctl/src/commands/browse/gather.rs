@@ -1,7 +1,6 @@
 //! Collects the results of a tree walk that runs on another thread, up to a fixed limit.
 
-use crate::error::{Result, fault};
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, Result};
 use parking_lot::Mutex;
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -39,7 +38,7 @@ impl<T: Send + 'static> Collector<T> {
 /// Fails if `list` exceeds the limit. `noun` names its items in the error message.
 pub(super) fn bounded<T>(list: Vec<T>, noun: &str) -> Result<Vec<T>> {
     if list.len() > LISTED_MAX {
-        return Err(fault(
+        return Err(Fault::new(
             ErrorKind::TooLarge,
             format!("more than {LISTED_MAX} {noun}"),
         ));

@@ -4,10 +4,9 @@ use crate::{
     cli::AddressCommand,
     cluster::{Cluster, Control, request_id},
     commands::status,
-    error::Result,
     output::{self, Format},
 };
-use holdfast_core::message;
+use holdfast_core::{Result, message};
 use holdfast_net::client::are_loopback;
 use holdfast_proto::v1;
 use serde::Serialize;

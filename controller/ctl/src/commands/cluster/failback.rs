@@ -9,15 +9,18 @@ use crate::{
     cli::FormerMemberArgs,
     cluster::{Cluster, bytes_of, retry},
     commands::{recover, stores::takeover},
-    error::{Result, conflict, findings, invalid, lift},
     output::{self, count_of},
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
-use holdfast_core::{ErrorKind, Name, SnapshotId, limits, message};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SnapshotId,
+    fault::{conflict, findings, invalid},
+    limits, message,
+};
 use holdfast_net::{
-    Fault,
     client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
     kit::RecoveryKit,
+    status::from_status,
 };
 use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
 use holdfast_restore::{Cause, OfflineRepository};
@@ -178,7 +181,10 @@ async fn record_resolution(cluster: &Cluster, name: &str, store: &[u8], reopen: 
         store: bytes_of(store),
         reopen,
     };
-    client(cluster).resolve_former_member(request).await?;
+    client(cluster)
+        .resolve_former_member(request)
+        .await
+        .map_err(from_status)?;
     Ok(())
 }
 
@@ -206,7 +212,7 @@ fn check_policies(weaker: &BTreeSet<String>) -> Result<()> {
 
 /// Fails if a former member is still running, because it could acknowledge more data after its import.
 async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse) -> Result<()> {
-    let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
+    let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root)?;
     let tls = &tls;
     let probes = former.members.iter().map(|member| async move {
         let address = Addresses::new(std::slice::from_ref(&member.address)).ok()?;
@@ -247,10 +253,7 @@ async fn upload_missing_objects<'a>(
     for area in [Area::Packs, Area::Roots] {
         let mut after = None;
         loop {
-            let page = store
-                .list(area, after.as_ref(), limits::LIST_PAGE)
-                .await
-                .map_err(lift)?;
+            let page = store.list(area, after.as_ref(), limits::LIST_PAGE).await?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
             let objects = page.iter().filter(|listed| listed.name.kind().is_some());
@@ -288,7 +291,7 @@ async fn upload_missing_objects<'a>(
 /// Uploads one object and returns the bytes sent. A corrupt object is skipped; the takeover then reports the backups
 /// that need it.
 async fn upload_object(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result<u64> {
-    let bytes = store.get(name, limits::PACK_MAX).await.map_err(lift)?;
+    let bytes = store.get(name, limits::PACK_MAX).await?;
     let parts: Vec<_> = bytes
         .chunks(limits::FRAME_LEN)
         .map(|part| v1::ImportObjectRequest {
@@ -314,9 +317,7 @@ async fn add_to_catalog(
     uploaded: &UploadedStore<'_>,
 ) -> Result<Vec<String>> {
     let UploadedStore { name, path, .. } = uploaded;
-    let repository = OfflineRepository::open(Arc::clone(&uploaded.store), kit)
-        .await
-        .map_err(lift)?;
+    let repository = OfflineRepository::open(Arc::clone(&uploaded.store), kit).await?;
     let refused = repository.refused();
     // Fail early if objects of the store could not be read.
     if refused.iter().any(|refused| refused.cause == Cause::Unreadable) {

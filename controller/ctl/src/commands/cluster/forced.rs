@@ -7,16 +7,20 @@ use crate::{
     cluster::Cluster,
     commands::access::admin::issue,
     context::Context,
-    error::{Result, conflict, denied, invalid, lift, lift_display, unavailable},
     output::{self, count_of, short_time},
     prompt,
 };
 use futures::future::join_all;
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{
+    ErrorKind, Name, Result,
+    fault::{conflict, denied, invalid, unavailable},
+    message,
+};
 use holdfast_net::{
     address::with_port,
     client::{Addresses, ClientTls, ConnectOptions, Connection, GENERATION_REPLACED, connect},
     kit::{KIT_ADMIN, RecoveryKit},
+    status::from_status,
 };
 use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
 use std::{path::PathBuf, time::Duration};
@@ -36,18 +40,18 @@ type Preview = v1::PreviewForcedFailoverResponse;
 pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Result<Cluster> {
     let context = Context::load(dir.clone())?;
     let kit = load_kit(&context, args.kit.as_ref())?;
-    let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
-    let tls = ClientTls::new(&kit_identity, &context.root).map_err(lift)?;
+    let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(invalid)?, 1)?;
+    let tls = ClientTls::new(&kit_identity, &context.root)?;
     let mut known_addresses = context.addresses.clone();
     if let Some(address) = &args.address {
-        let address = with_port(address).map_err(lift)?;
+        let address = with_port(address)?;
         known_addresses.retain(|other| *other != address);
         known_addresses.insert(0, address);
     }
-    let addresses = Addresses::new(&known_addresses).map_err(lift)?;
+    let addresses = Addresses::new(&known_addresses)?;
     // Connections through `addresses` refuse controllers of an older generation than the context has recorded.
     // `--after-generation` must reach such controllers, so the recorded generation is read through a separate list.
-    let recorded = Addresses::new(&known_addresses).map_err(lift)?;
+    let recorded = Addresses::new(&known_addresses)?;
     let recorded_generation = || {
         recorded.generation().load(&context.dir, context.cluster);
         u64::from(recorded.generation().get())
@@ -89,7 +93,8 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
         client(&addresses, address, &tls)
             .await?
             .force_failover(request)
-            .await?;
+            .await
+            .map_err(from_status)?;
         message!(
             "Waiting for {} to check its store and start serving.",
             survivor.member
@@ -107,7 +112,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
 /// Loads the recovery kit of this context's cluster.
 pub(super) fn load_kit(context: &Context, path: Option<&PathBuf>) -> Result<RecoveryKit> {
     let path = path.ok_or_else(|| invalid("specify the recovery kit with --kit"))?;
-    let kit = RecoveryKit::load(path).map_err(lift)?;
+    let kit = RecoveryKit::load(path)?;
     if kit.root.certificate() != &context.root {
         return Err(denied(format!(
             "{} is the recovery kit of another cluster",
@@ -127,15 +132,16 @@ pub(super) async fn client(
         call_timeout: Some(CALL_TIMEOUT),
         ..ConnectOptions::default()
     };
-    let connection = connect(&all.only(address).map_err(lift)?, tls, &options).await;
-    Ok(FailoverServiceClient::new(connection.map_err(lift)?))
+    let connection = connect(&all.only(address)?, tls, &options).await;
+    Ok(FailoverServiceClient::new(connection?))
 }
 
 async fn preview(all: &Addresses, address: &str, tls: &ClientTls) -> Result<Preview> {
     let mut client = client(all, address, tls).await?;
     Ok(client
         .preview_forced_failover(v1::PreviewForcedFailoverRequest {})
-        .await?
+        .await
+        .map_err(from_status)?
         .into_inner())
 }
 
@@ -232,7 +238,7 @@ async fn wait_until_serving(dir: &std::path::Path, address: &str) -> Result<Clus
             cluster.members().await?;
             // Persist the new order of addresses, which so far exists only in memory.
             Context::load(dir.to_owned())?.learn_addresses(&[address.to_owned()], &cluster.notices);
-            Ok::<_, holdfast_net::Fault>(cluster)
+            Ok::<_, holdfast_core::Fault>(cluster)
         };
         match serving.await {
             Err(fault) if fault.kind == ErrorKind::NoQuorum || fault.kind.is_transient() => {

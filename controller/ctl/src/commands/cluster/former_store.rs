@@ -9,10 +9,12 @@ use crate::{
         },
         stores::migrate,
     },
-    error::{Result, invalid, lift, not_found},
 };
-use holdfast_core::{ErrorKind, Name, StoreId};
-use holdfast_net::{Fault, kit::RecoveryKit};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, StoreId,
+    fault::{invalid, not_found},
+};
+use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::OfflineRepository;
 use holdfast_store::{Area, Store};
 use std::{path::Path, sync::Arc};
@@ -61,17 +63,15 @@ pub(super) async fn open(
                 hidden_tag: None,
             };
             // Hide the current generation's catalog backups. The former members' have their holds and policies.
-            let backups = bucket.list(Area::Catalog, None, usize::MAX).await.map_err(lift)?;
-            let keys = OfflineRepository::open_keys(bucket, kit).await.map_err(lift)?;
+            let backups = bucket.list(Area::Catalog, None, usize::MAX).await?;
+            let keys = OfflineRepository::open_keys(bucket, kit).await?;
             if keys.catalog_generation() == Some(generation) {
                 view.hidden_tag = backups.last().and_then(|newest| tag_of(&newest.name));
             }
             Arc::new(view)
         }
     };
-    let keys = OfflineRepository::open_keys(Arc::clone(&store), kit)
-        .await
-        .map_err(lift)?;
+    let keys = OfflineRepository::open_keys(Arc::clone(&store), kit).await?;
     if keys.catalog_time().is_none() {
         let text = format!("{path} contains no catalog backup that this kit opens");
         return Err(not_found(text).with_hint(format!("specify the store of {name}")));

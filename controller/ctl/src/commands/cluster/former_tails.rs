@@ -5,10 +5,9 @@
 
 use crate::{
     cluster::{Cluster, retry},
-    error::{Result, fault, findings},
     output,
 };
-use holdfast_core::{ErrorKind, Name, coalesce_ranges, limits, message};
+use holdfast_core::{ErrorKind, Fault, Name, Result, coalesce_ranges, fault::findings, limits, message};
 use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
 use holdfast_repo::tail::{TAIL_DIR, TailEnd, TailFile, TailId};
 use holdfast_store::Store;
@@ -26,7 +25,7 @@ pub(super) async fn check(cluster: &Cluster, name: &Name, path: &str, store: &dy
         return Ok(());
     };
     let unreadable =
-        |error: io::Error| fault(ErrorKind::Io, format!("cannot read {}: {error}", dir.display()));
+        |error: io::Error| Fault::new(ErrorKind::Io, format!("cannot read {}: {error}", dir.display()));
     let mut affected_sources = Vec::new();
     for id in list(&dir).map_err(unreadable)? {
         let file = TailFile::decode(&read(&dir.join(id.file_name())).map_err(unreadable)?).ok();

@@ -2,19 +2,13 @@
 //! addresses are first sent to each member directly, so that they can elect a leader.
 
 use super::forced;
-use crate::{
-    cli::SetAddressArgs,
-    cluster::Cluster,
-    commands::access::admin::issue,
-    context::Context,
-    error::{Result, lift, lift_display},
-};
+use crate::{cli::SetAddressArgs, cluster::Cluster, commands::access::admin::issue, context::Context};
 use futures::future::join_all;
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::{ErrorKind, Fault, Result, fault::invalid, message};
 use holdfast_net::{
-    Fault,
     client::{ADDRESSES_MAX, Addresses, ClientTls, merged},
     kit::KIT_ADMIN,
+    status::from_status,
 };
 use holdfast_proto::v1;
 use std::{
@@ -48,14 +42,22 @@ pub(super) async fn set(dir: &Path, args: &SetAddressArgs) -> Result<Cluster> {
             let request = v1::SetMemberAddressesRequest {
                 members: members.clone(),
             };
-            cluster.control().set_member_addresses(request).await?;
+            cluster
+                .control()
+                .set_member_addresses(request)
+                .await
+                .map_err(from_status)?;
             Ok::<_, Fault>(cluster)
         };
         match attempt.await {
             Ok(cluster) => {
                 // Save the addresses through a freshly loaded context. The connection's context already has them in
                 // memory, so it would see no change to save.
-                let listed = cluster.control().list_members(v1::ListRequest::default()).await?;
+                let listed = cluster
+                    .control()
+                    .list_members(v1::ListRequest::default())
+                    .await
+                    .map_err(from_status)?;
                 Context::load(dir.to_owned())?
                     .learn_addresses(&listed.into_inner().addresses, &cluster.notices);
                 message!(
@@ -96,16 +98,23 @@ async fn send_addresses_directly(
     members: &[v1::MemberAddress],
 ) -> Result<()> {
     let kit = forced::load_kit(context, kit)?;
-    let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
-    let tls = &ClientTls::new(&kit_identity, &context.root).map_err(lift)?;
-    let addresses = &Addresses::new(&context.addresses).map_err(lift)?;
+    let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(invalid)?, 1)?;
+    let tls = &ClientTls::new(&kit_identity, &context.root)?;
+    let addresses = &Addresses::new(&context.addresses)?;
     addresses.generation().keep_in(&context.dir, context.cluster);
     let responses = join_all(context.addresses.iter().map(|address| async move {
         let request = v1::LocateMembersRequest {
             members: members.to_vec(),
         };
         let mut client = forced::client(addresses, address, tls).await?;
-        Ok::<_, Fault>(client.locate_members(request).await?.into_inner().problems)
+        Ok::<_, Fault>(
+            client
+                .locate_members(request)
+                .await
+                .map_err(from_status)?
+                .into_inner()
+                .problems,
+        )
     }));
     let (responses, failures): (Vec<_>, Vec<_>) = responses.await.into_iter().partition(Result::is_ok);
     let failures = failures.into_iter().filter_map(Result::err);

@@ -8,12 +8,11 @@ use super::forced;
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
     cluster::{Cluster, Control, bytes_of},
-    error::{Result, conflict, fault, lift},
     output,
     rows::MemberRow,
 };
-use holdfast_core::{ErrorKind, message};
-use holdfast_net::kit::RecoveryKit;
+use holdfast_core::{ErrorKind, Fault, Result, fault::conflict, message};
+use holdfast_net::{kit::RecoveryKit, status::from_status};
 use holdfast_proto::v1;
 use std::{path::PathBuf, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -56,7 +55,8 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
                     name: name.to_string(),
                     allow_fewer_copies,
                 })
-                .await?;
+                .await
+                .map_err(from_status)?;
             message!("Removed controller {name}. Disable its service; its files are not deleted.");
             output.output
         }
@@ -168,18 +168,19 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
 pub(crate) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &str) -> Result<()> {
     let request = control
         .request_member_ca(v1::RequestMemberCaRequest { name: name.into() })
-        .await?
+        .await
+        .map_err(from_status)?
         .into_inner();
     let certificate = kit
         .root
-        .certify_issuing_ca(kit.cluster, &request.csr_der, holdfast_core::now())
-        .map_err(lift)?;
+        .certify_issuing_ca(kit.cluster, &request.csr_der, holdfast_core::now())?;
     control
         .install_member_ca(v1::InstallMemberCaRequest {
             name: name.into(),
             certificate_der: bytes_of(&certificate),
         })
-        .await?;
+        .await
+        .map_err(from_status)?;
     Ok(())
 }
 
@@ -203,7 +204,7 @@ async fn wait_for_members(cluster: &Cluster, names: &[String], until_in_sync: bo
                 return Ok(());
             }
             if progressed_at.elapsed() > WAIT_TIMEOUT {
-                return Err(fault(
+                return Err(Fault::new(
                     ErrorKind::Timeout,
                     "the new controllers are in sync, but do not vote yet",
                 )
@@ -221,7 +222,7 @@ async fn wait_for_members(cluster: &Cluster, names: &[String], until_in_sync: bo
                 "controller {} was added, but makes no progress (state: {})",
                 member.name, member.state
             );
-            return Err(fault(ErrorKind::Timeout, text).with_hint("holdfastctl cluster members"));
+            return Err(Fault::new(ErrorKind::Timeout, text).with_hint("holdfastctl cluster members"));
         }
         if printed_at.elapsed() > PROGRESS_INTERVAL {
             message!(
@@ -252,7 +253,8 @@ async fn transfer_leader(cluster: &Cluster, name: String) -> Result<()> {
     let name = cluster
         .control()
         .transfer_leader(v1::TransferLeaderRequest { name })
-        .await?
+        .await
+        .map_err(from_status)?
         .into_inner()
         .name;
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -264,7 +266,7 @@ async fn transfer_leader(cluster: &Cluster, name: String) -> Result<()> {
     {
         if Instant::now() > deadline {
             return Err(
-                fault(ErrorKind::Timeout, format!("{name} did not become the leader"))
+                Fault::new(ErrorKind::Timeout, format!("{name} did not become the leader"))
                     .with_hint("holdfastctl cluster members"),
             );
         }

@@ -5,11 +5,11 @@ use crate::{
     cli::SiteCommand,
     cluster::{Cluster, Control},
     commands::connect,
-    error::{Result, fault},
     output::{self, Format},
     rows::SiteRow,
 };
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{ErrorKind, Fault, Name, Result, message};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1::{self, configure_sites_request::Change};
 use std::{path::PathBuf, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -136,7 +136,7 @@ pub(super) async fn planned_failover(cluster: &Cluster, site: Option<&Name>) -> 
             Ok(_) if requested_at.elapsed() > REPEAT_INTERVAL => {
                 requested_at = Instant::now();
                 if let Err(status) = cluster.control().fail_over_site(request.clone()).await {
-                    cause = format!(": {}", holdfast_net::Fault::from(status).message);
+                    cause = format!(": {}", from_status(&status).message);
                 }
             }
             Ok(_) => {}
@@ -148,6 +148,6 @@ pub(super) async fn planned_failover(cluster: &Cluster, site: Option<&Name>) -> 
         sleep(POLL_INTERVAL).await;
     }
     let text = format!("site {site} is now preferred, but has not taken over{cause}");
-    Err(fault(ErrorKind::Timeout, text)
+    Err(Fault::new(ErrorKind::Timeout, text)
         .with_hint("it takes over when one of its controllers is ready; see: holdfastctl cluster members"))
 }

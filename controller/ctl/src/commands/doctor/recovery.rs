@@ -1,14 +1,12 @@
 //! The checks with which `doctor` verifies that one store and the recovery kit are enough to restore everything.
 
 use super::{Checks, get};
-use crate::{
-    cluster::Cluster,
-    error::{Result, denied, lift},
-    output::count_of,
-};
+use crate::{cluster::Cluster, output::count_of};
+use holdfast_core::{Result, fault::denied};
 use holdfast_net::{
     kit::RecoveryKit,
     sealed::{self, SealedKind},
+    status::from_status,
 };
 use holdfast_proto::v1;
 use std::path::Path;
@@ -30,7 +28,7 @@ pub(super) async fn check_store(cluster: &Cluster, checks: &mut Checks) {
         Err(status) => {
             return checks.fault(
                 CHECK,
-                &status.into(),
+                &from_status(status),
                 "check the store's directory and the controller's log",
             );
         }
@@ -77,14 +75,14 @@ pub(super) async fn check_kit(cluster: &Cluster, path: &Path, checks: &mut Check
 
 /// Decrypts every vault's keys with the kit at `path`, and returns the number of vaults.
 async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
-    let kit = RecoveryKit::load(path).map_err(lift)?;
+    let kit = RecoveryKit::load(path)?;
     if kit.cluster != cluster.context.cluster {
         return Err(denied(format!(
             "the kit belongs to another cluster, {} ({})",
             kit.cluster_name, kit.cluster
         )));
     }
-    let trusted = kit.trusted_signers().map_err(lift)?;
+    let trusted = kit.trusted_signers()?;
     let vaults = get::vaults(cluster).await?;
     for vault in &vaults {
         sealed::open(

@@ -1,11 +1,12 @@
 //! Prepares the bucket that `init --store` makes the primary store.
 
 use super::{Layout, service};
-use crate::{
-    cli::PrimaryStoreArgs,
-    error::{Result, conflict, invalid, io, lift, lift_display},
+use crate::cli::PrimaryStoreArgs;
+use holdfast_core::{
+    Fault, Result, StoreId,
+    fault::{conflict, invalid, io},
+    message,
 };
-use holdfast_core::{StoreId, message};
 use holdfast_net::durable;
 use holdfast_store::{
     BucketAddress, BucketStore, Store as _,
@@ -29,14 +30,14 @@ pub(super) async fn prepare(layout: &Layout, args: &PrimaryStoreArgs) -> Result<
         return Err(invalid("the name of the credentials file is not UTF-8"));
     }
     let nesting = find_nesting(location, Some((&credentials).into())).await;
-    judge(location, &nesting.map_err(lift)?, args.take_over)?;
+    judge(location, &nesting?, args.take_over)?;
     let store = if args.take_over {
         BucketStore::open(location, &credentials).await
     } else {
         BucketStore::open_or_create(location, &credentials, StoreId::generate(), false).await
     };
-    let store = store.map_err(lift)?;
-    if !args.take_over && store.is_used().await.map_err(lift)? {
+    let store = store?;
+    if !args.take_over && store.is_used().await? {
         let text = format!("{location} is the store of another cluster");
         return Err(conflict(text).with_hint(
             "choose an empty prefix. If that cluster's controllers are lost, add --take-over, which stops them from \
@@ -59,10 +60,10 @@ pub(super) async fn prepare(layout: &Layout, args: &PrimaryStoreArgs) -> Result<
         accept(files.admit(location).await)?;
         files.keep()
     } else {
-        accept(store.admit().await.map_err(lift))?;
+        accept(store.admit().await.map_err(Fault::from))?;
         credentials
     };
-    let claims = store.claims().await.map_err(lift)?;
+    let claims = store.claims().await?;
     let address = BucketAddress {
         id: store.id(),
         location: location.clone(),
@@ -95,7 +96,7 @@ fn judge(location: &str, report: &Report, is_takeover: bool) -> Result<()> {
 
 /// Writes the bucket's address for the controller's first start.
 pub(super) fn save(layout: &Layout, address: &BucketAddress) -> Result<()> {
-    let text = toml::to_string(address).map_err(lift_display)?;
+    let text = toml::to_string(address).map_err(invalid)?;
     let path = layout.identity.join(BucketAddress::FILE);
-    durable::write(&path, text.as_bytes(), durable::PRIVATE_FILE).map_err(lift)
+    durable::write(&path, text.as_bytes(), durable::PRIVATE_FILE).map_err(Fault::from)
 }

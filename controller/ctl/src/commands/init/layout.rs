@@ -1,9 +1,11 @@
 //! The locations of the first controller's files: either a single directory, or the paths that the packaged systemd
 //! unit expects.
 
-use crate::error::{Result, invalid, io};
-use holdfast_core::Accounts;
-use holdfast_net::{Fault, durable};
+use holdfast_core::{
+    Accounts, Fault, Result,
+    fault::{invalid, io},
+};
+use holdfast_net::durable;
 use std::{
     fs,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown},

@@ -2,8 +2,11 @@
 //! and tests the bucket as the service's user.
 
 use super::layout::{Layout, SERVICE_USER, service_account};
-use crate::error::{Result, conflict, invalid, io, lift, lift_display};
-use holdfast_core::message;
+use holdfast_core::{
+    Fault, Result,
+    fault::{conflict, invalid, io},
+    message,
+};
 use holdfast_net::durable;
 use holdfast_store::{BucketStore, admission::Report};
 use std::{
@@ -30,7 +33,7 @@ pub(super) struct Credentials {
 impl Credentials {
     /// Copies the credentials file `original`, and its `ca_file` unless the service can read that in place.
     pub(super) fn install(layout: &Layout, original: &Path) -> Result<Self> {
-        let mut text = durable::read_text(original, FILE_MAX).map_err(lift)?;
+        let mut text = durable::read_text(original, FILE_MAX)?;
         // The parser's message could quote a secret.
         let parsed = text.parse::<toml::Table>();
         let mut settings = parsed.map_err(|_| invalid("the credentials file is not valid TOML"))?;
@@ -53,7 +56,7 @@ impl Credentials {
                 .map(|dir| dir.join(&ca))
                 .filter(|path| path.exists());
             let (source, copy) = (beside.unwrap_or(ca), layout.config_dir.join(CA));
-            files.write(layout, &copy, &durable::read(&source, FILE_MAX).map_err(lift)?)?;
+            files.write(layout, &copy, &durable::read(&source, FILE_MAX)?)?;
             message!(
                 "note: the service uses {} as its copy of {}",
                 copy.display(),
@@ -71,15 +74,15 @@ impl Credentials {
         if !path.exists() && !self.path.exists() {
             self.created.push(path.to_owned());
         }
-        durable::write(path, bytes, durable::PRIVATE_FILE).map_err(lift)?;
+        durable::write(path, bytes, durable::PRIVATE_FILE)?;
         layout.chown_file_to_service(path)
     }
 
     /// Runs the admission test with these files, as the service's user if that is possible.
     pub(super) async fn admit(&self, location: &str) -> Result<Report> {
         let Some((uid, gid)) = service_account()?.filter(|_| rustix::process::geteuid().is_root()) else {
-            let store = BucketStore::open(location, &self.path).await.map_err(lift)?;
-            return store.admit().await.map_err(lift);
+            let store = BucketStore::open(location, &self.path).await?;
+            return store.admit().await.map_err(Fault::from);
         };
         // The service does not get this shell's cloud identity. Its unit is assumed to have the same network settings.
         let network = env::vars_os().filter(|(name, _)| {
@@ -108,7 +111,7 @@ impl Credentials {
                 "the bucket's test failed as user {SERVICE_USER}: {error}"
             )));
         }
-        serde_json::from_slice(&output.stdout).map_err(lift_display)
+        serde_json::from_slice(&output.stdout).map_err(invalid)
     }
 
     /// Keeps the files, and returns the path of the credentials file.

@@ -3,10 +3,9 @@
 use super::read::Sink;
 use crate::{
     cli::LogFormat,
-    error::{Result, io},
     output::{path_hex, time},
 };
-use holdfast_core::{UnixMillis, escape};
+use holdfast_core::{Result, UnixMillis, escape, fault::io};
 use holdfast_logs::{Line, Lines, journald};
 use holdfast_restore::shown;
 use serde::Serialize;

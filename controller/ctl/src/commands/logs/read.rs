@@ -2,11 +2,11 @@
 //!
 //! A *gap* is a period from which lines may be missing.
 
-use crate::{
-    error::{Result, lift, unsupported},
-    output::short_time,
+use crate::output::short_time;
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Result, StreamId, UnixMillis, fault::unsupported, message, now,
+    unix_millis,
 };
-use holdfast_core::{ErrorKind, HasKind as _, StreamId, UnixMillis, message, now, unix_millis};
 use holdfast_driver_logs::restore::PathFilter;
 use holdfast_logs::{Event, events, journald};
 use holdfast_restore::{RestoreError, StreamError, StreamReader, shown};
@@ -141,7 +141,7 @@ impl RangeReader<'_> {
                     self.report_gap(&error.to_string());
                     records.skip_unreadable();
                 }
-                Err(error) => return Err(lift(error)),
+                Err(error) => return Err(Fault::from(error)),
             }
         }
     }

@@ -5,11 +5,10 @@ use crate::{
     cluster::{Cluster, Control, request_id},
     commands::{apply::outcome_of, policy::set_given},
     effects::{CHANNEL_REMOVED, CHANNEL_REPLACED},
-    error::{Result, invalid},
     output::{self, Format, columns},
     prompt,
 };
-use holdfast_core::{Name, message};
+use holdfast_core::{Name, Result, fault::invalid, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 use serde_json::json;
@@ -145,7 +144,7 @@ pub(crate) async fn rows(cluster: &Cluster) -> Result<Vec<ChannelRow>> {
 }
 
 /// Rewords an error of the controller, which names the settings of controller.toml, for the options of `notify add`.
-fn name_options(mut fault: holdfast_net::Fault) -> holdfast_net::Fault {
+fn name_options(mut fault: holdfast_core::Fault) -> holdfast_core::Fault {
     const OPTIONS: [(&str, &str); 11] = [
         ("set tls = \"none\"", "add --tls none"),
         ("remove user and password_file", "omit --user"),

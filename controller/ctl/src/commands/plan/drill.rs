@@ -8,10 +8,9 @@ use crate::{
     cluster::Cluster,
     context::{self, Context},
     drills,
-    error::{Result, fault, findings, lift},
     output::{self, Format, columns},
 };
-use holdfast_core::{ClusterId, ErrorKind, escape, message};
+use holdfast_core::{ClusterId, ErrorKind, Fault, Result, escape, fault::findings, message};
 use holdfast_net::{
     drill_report::{Report, Step, Summary, Verdict, duration},
     durable, pem,
@@ -89,7 +88,7 @@ async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: F
     let report = tokio::select! {
         report = cleaned_up => report?,
         _ = tokio::signal::ctrl_c() => {
-            return Err(fault(ErrorKind::Interrupted, format!("stopped waiting; the cleanup of drill {run} continues")));
+            return Err(Fault::new(ErrorKind::Interrupted, format!("stopped waiting; the cleanup of drill {run} continues")));
         }
     };
     let text = text(&report)?;
@@ -101,7 +100,7 @@ async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: F
         Verdict::Failed => (ErrorKind::Io, "failed"),
         Verdict::Stopped => (ErrorKind::Io, "was stopped"),
     };
-    Err(fault(kind, format!("the drill of plan {plan} {outcome}")))
+    Err(Fault::new(kind, format!("the drill of plan {plan} {outcome}")))
 }
 
 async fn export(
@@ -124,7 +123,7 @@ async fn export(
     let Some(path) = out else {
         return output::print_bytes(&content);
     };
-    durable::create(path, &content, durable::PRIVATE_FILE).map_err(lift)?;
+    durable::create(path, &content, durable::PRIVATE_FILE)?;
     message!("Wrote {}.", path.display());
     Ok(())
 }
@@ -144,12 +143,10 @@ pub(crate) fn verify(
     format: Format,
 ) -> Result<()> {
     let root = match ca {
-        Some(ca) => pem::certificates(&durable::read_text(ca, FILE_MAX).map_err(lift)?)
-            .map_err(lift)?
-            .swap_remove(0),
+        Some(ca) => pem::certificates(&durable::read_text(ca, FILE_MAX)?)?.swap_remove(0),
         None => Context::load(context::directory(config_dir)?)?.root,
     };
-    let file = durable::read(path, FILE_MAX).map_err(lift)?;
+    let file = durable::read(path, FILE_MAX)?;
     let invalid = |reason: &dyn std::fmt::Display| {
         findings(format!("{} is not an authentic report: {reason}", path.display()))
     };

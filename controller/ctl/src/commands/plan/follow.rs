@@ -2,11 +2,10 @@
 
 use crate::{
     cluster::Cluster,
-    error::{Result, fault},
     progress::Progress,
     recovery::{self, RunReport, StepReport, duration},
 };
-use holdfast_core::{ErrorKind, escape, message};
+use holdfast_core::{ErrorKind, Fault, Result, escape, message};
 use holdfast_recovery::StepState;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +26,7 @@ pub(super) async fn follow(cluster: &Cluster, id: &str) -> Result<RunReport> {
             fault.with_hint(&hint)
         }),
         _ = tokio::signal::ctrl_c() => {
-            Err(fault(ErrorKind::Interrupted, format!("stopped waiting; run {id} continues")).with_hint(&hint))
+            Err(Fault::new(ErrorKind::Interrupted, format!("stopped waiting; run {id} continues")).with_hint(&hint))
         }
     }
 }

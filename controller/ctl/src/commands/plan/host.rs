@@ -8,12 +8,15 @@ use crate::{
     cli::host::RecoverHostArgs,
     cluster::{Cluster, request_id},
     commands::{backup::snapshot::parse_time_option, get},
-    error::{Result, conflict, denied, fault, findings, invalid, lift_display},
     output::{self, Format},
     prompt,
     recovery::{self, RunReport},
 };
-use holdfast_core::{ErrorKind, escape, message};
+use holdfast_core::{
+    ErrorKind, Fault, Result, escape,
+    fault::{conflict, denied, findings, invalid},
+    message,
+};
 use holdfast_policy::host_recovery::{PROTECT, START_DATABASES, START_SERVICES, STOP};
 use holdfast_proto::v1;
 use holdfast_recovery::{RecoveryPlan, RunKind, RunState, StepState};
@@ -100,7 +103,7 @@ fn derive(survey: &Survey, args: &RecoverHostArgs, name: &str, description: &str
         command(PROTECT, "7d"),
     ]);
     let document = json!({"kind": "RecoveryPlan", "name": name, "description": description, "consistent": args.consistent, "steps": steps});
-    RecoveryPlan::from_json(&document.to_string()).map_err(lift_display)
+    RecoveryPlan::from_json(&document.to_string()).map_err(invalid)
 }
 
 fn request(plan: &RecoveryPlan, kind: RunKind, at: u64) -> v1::StartRecoveryRunRequest {
@@ -192,7 +195,7 @@ async fn confirm(args: &RecoverHostArgs, question: &str) -> Result<()> {
     if args.yes || prompt::confirm(question).await {
         return Ok(());
     }
-    Err(fault(ErrorKind::Interrupted, "cancelled"))
+    Err(Fault::new(ErrorKind::Interrupted, "cancelled"))
 }
 
 /// Continues a run with its own snapshots and options. All its steps can be repeated.
@@ -309,7 +312,7 @@ async fn finish(cluster: &Cluster, args: &RecoverHostArgs, id: &str) -> Result<(
             "the recovery has ended, but step {} did not succeed: {}",
             step.name, step.message
         );
-        return Err(fault(ErrorKind::Partial, text).with_hint("complete that step on the host"));
+        return Err(Fault::new(ErrorKind::Partial, text).with_hint("complete that step on the host"));
     }
     message!(
         "The restored data is protected on {}. Check the application, and direct its clients to that host.",
@@ -323,7 +326,7 @@ fn require_complete(survey: &Survey) -> Result<()> {
     if sources.is_empty() {
         return Ok(());
     }
-    Err(fault(
+    Err(Fault::new(
         ErrorKind::Partial,
         format!("this command does not recover {}", sources.join(", ")),
     )

@@ -12,12 +12,15 @@ use crate::{
         backup::{self, group},
     },
     document::{self, Document},
-    error::{Result, findings, invalid, lift_display, not_found},
     output::{self, Format},
     recovery,
     rows::SourceRow,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, escape, message};
+use holdfast_core::{
+    ErrorKind, Name, Result, SourceRef, escape,
+    fault::{findings, invalid, not_found},
+    message,
+};
 use holdfast_policy::GroupDocument;
 use holdfast_proto::v1;
 use serde_json::{Value, json};
@@ -191,14 +194,14 @@ async fn fetch_moved_sources(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved
             let (name, mut number) = (source.to_string(), 1);
             while moved.iter().any(|other| other.source == source) {
                 number += 1;
-                source = format!("{name}-{number}").parse().map_err(lift_display)?;
+                source = format!("{name}-{number}").parse().map_err(invalid)?;
             }
             document["name"] = json!(source);
         }
         moved.push(MovedSource {
             original: data.original.parse().ok(),
             source,
-            agent: data.agent.parse().map_err(lift_display)?,
+            agent: data.agent.parse().map_err(invalid)?,
             proposal,
             is_backed_up: data.is_backed_up,
             is_partial: data.is_partial,
@@ -210,7 +213,7 @@ async fn fetch_moved_sources(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved
 impl ExistingResources {
     async fn read(cluster: &Cluster) -> Result<Self> {
         let groups = group::list(cluster).await?.into_iter();
-        let groups = groups.map(|row| serde_json::from_value(row.document).map_err(lift_display));
+        let groups = groups.map(|row| serde_json::from_value(row.document).map_err(invalid));
         Ok(Self {
             groups: groups.collect::<Result<_>>()?,
             sources: apply::sources(cluster).await?,
@@ -271,7 +274,7 @@ impl ExistingResources {
                         Some(name) => name.clone(),
                         None => format!("{}-{}", original.name, first.agent)
                             .parse()
-                            .map_err(lift_display)?,
+                            .map_err(invalid)?,
                     };
                     if self
                         .groups
@@ -322,7 +325,7 @@ impl ExistingResources {
         for group in self.groups.iter().filter(|group| is_scheduled(group)) {
             if group.members.iter().all(|member| originals.contains(member)) {
                 documents.extend(with_policy(
-                    &serde_json::to_string(group).map_err(lift_display)?,
+                    &serde_json::to_string(group).map_err(invalid)?,
                     NO_POLICY,
                 )?);
             }
@@ -341,7 +344,7 @@ fn is_scheduled(group: &GroupDocument) -> bool {
 
 /// Validates a JSON document as `apply` does, after setting its policy.
 fn with_policy(text: &str, policy: &str) -> Result<Vec<Document>> {
-    let mut fields: serde_json::Map<String, Value> = serde_json::from_str(text).map_err(lift_display)?;
+    let mut fields: serde_json::Map<String, Value> = serde_json::from_str(text).map_err(invalid)?;
     fields.insert("policy".into(), policy.into());
     document::parse(&Value::Object(fields).to_string())
 }

@@ -4,11 +4,10 @@
 //! target for each.
 
 use crate::{
-    error::{Result, fault, findings},
     output::{self, Format},
     recovery::{RunReport, duration},
 };
-use holdfast_core::{ErrorKind, count_of, escape};
+use holdfast_core::{ErrorKind, Fault, Result, count_of, escape, fault::findings};
 use holdfast_recovery::{Finding, Phase, RunKind, RunState, StepState};
 use std::collections::BTreeSet;
 
@@ -52,10 +51,16 @@ pub(super) fn outcome(report: &RunReport) -> Result<()> {
         }
         RunState::Stopped => {
             let reason = short_reason(report);
-            Err(fault(ErrorKind::Io, format!("run {id} is stopped: {reason}")).with_hint(next_step(report)))
+            Err(
+                Fault::new(ErrorKind::Io, format!("run {id} is stopped: {reason}"))
+                    .with_hint(next_step(report)),
+            )
         }
-        RunState::Failed => Err(fault(ErrorKind::Io, format!("run {id} failed: {reason}"))),
-        RunState::Abandoned => Err(fault(ErrorKind::Io, format!("run {id} was abandoned: {reason}"))),
+        RunState::Failed => Err(Fault::new(ErrorKind::Io, format!("run {id} failed: {reason}"))),
+        RunState::Abandoned => Err(Fault::new(
+            ErrorKind::Io,
+            format!("run {id} was abandoned: {reason}"),
+        )),
     }
 }
 

@@ -4,10 +4,9 @@ use crate::{
     cli::settings::SetPolicyArgs,
     cluster::Cluster,
     commands::{apply, get},
-    error::Result,
     output::short_time,
 };
-use holdfast_core::{message, now, unix_millis};
+use holdfast_core::{Result, message, now, unix_millis};
 use holdfast_policy::Policy;
 
 /// Describes the `edited` policy, or else the stored one, on standard error.

@@ -2,12 +2,8 @@
 //!
 //! A *refused* object is in the store but cannot be used. *Gaps* are backups, or parts of them, that the store lacks.
 
-use crate::{
-    error::{Result, fault, findings},
-    output::{count_of, short_time},
-};
-use holdfast_core::{SnapshotId, SourceRef, message};
-use holdfast_net::Fault;
+use crate::output::{count_of, short_time};
+use holdfast_core::{Fault, Result, SnapshotId, SourceRef, fault::findings, message};
 use holdfast_restore::{Cause, Gaps, OfflineRepository, Refused, Snapshot};
 use holdfast_store::ObjectName;
 use std::collections::BTreeMap;
@@ -91,7 +87,7 @@ pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snaps
             "finish the export or copy it again, or add --accept-loss to recover from the WAL that it has",
         )),
         None => Ok(()),
-        Some(refused) => Err(fault(
+        Some(refused) => Err(Fault::new(
             refused.kind,
             format!("{} may hold later WAL, but cannot be read", refused.object),
         )

@@ -1,8 +1,7 @@
 //! `recover --locked`: finds the genuine version of each object in a bucket that a third party has written to.
 
-use crate::error::{Result, lift};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_core::{PackId, limits};
+use holdfast_core::{Fault, PackId, Result, limits};
 use holdfast_net::{
     audit_copy, catalog_copy,
     kit::RecoveryKit,
@@ -21,15 +20,13 @@ const CONCURRENT_DOWNLOADS: usize = 8;
 
 /// Selects the genuine version of each object that has several.
 pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit) -> Result<()> {
-    let ambiguous = bucket.prefer_locked().await.map_err(lift)?;
+    let ambiguous = bucket.prefer_locked().await?;
     let (roots, others): (Vec<_>, Vec<_>) =
         ambiguous.into_iter().partition(|name| name.area() == Area::Roots);
     choose(bucket, others, kit, None).await?;
     // Root objects come last, because they are verified with the key objects that were chosen above.
     if !roots.is_empty() {
-        let repository = OfflineRepository::open_keys(bucket.clone(), kit)
-            .await
-            .map_err(lift)?;
+        let repository = OfflineRepository::open_keys(bucket.clone(), kit).await?;
         choose(bucket, roots, kit, Some(&repository)).await?;
     }
     Ok(())
@@ -57,7 +54,7 @@ async fn choose(
         .buffer_unordered(CONCURRENT_DOWNLOADS)
         .try_collect()
         .await
-        .map_err(lift)
+        .map_err(Fault::from)
 }
 
 /// The maximum size of an object with this name, in bytes.

@@ -10,10 +10,13 @@ use super::{
 use crate::{
     cli::{InitArgs, RecoverArgs},
     commands::init::{self, Layout},
-    error::{Result, fault, invalid, io, lift, lift_display, not_found},
     output::{bytes, count_of},
 };
-use holdfast_core::{ErrorKind, StoreId, limits, message, shell};
+use holdfast_core::{
+    ErrorKind, Fault, Result, StoreId,
+    fault::{invalid, io, not_found},
+    limits, message, shell,
+};
 use holdfast_net::{address::with_port, catalog_copy::BackupNumber, kit::RecoveryKit};
 use holdfast_repo::tail::TAIL_DIR;
 use holdfast_restore::OfflineRepository;
@@ -46,23 +49,21 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
             "--rebuild needs --address, --new-kit and --controller-dir",
         ));
     };
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let kit = RecoveryKit::load(&args.kit)?;
     let init_args = InitArgs {
         name: kit.cluster_name.clone(),
-        address: with_port(address).map_err(lift)?,
+        address: with_port(address)?,
         recovery_kit: new_kit.clone(),
         controller_dir: controller_dir.clone(),
-        admin: "admin".parse().map_err(lift_display)?,
-        controller: "ctl1".parse().map_err(lift_display)?,
+        admin: "admin".parse().map_err(invalid)?,
+        controller: "ctl1".parse().map_err(invalid)?,
         primary: Default::default(),
     };
     let layout = Layout::of(controller_dir)?;
     init::refuse_existing_keys(&config_dir, &layout, new_kit)?;
 
     let surviving_store = open_store(args, &kit).await?;
-    let repository = OfflineRepository::open_keys(Arc::clone(&surviving_store), &kit)
-        .await
-        .map_err(lift)?;
+    let repository = OfflineRepository::open_keys(Arc::clone(&surviving_store), &kit).await?;
     findings::warn_opened(&repository);
     if repository.vaults().next().is_none() {
         return Err(not_found("this kit opens none of the keys in the store"));
@@ -77,7 +78,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     init::create_and_report(config_dir, &init_args, &takeover_command).await?;
     match damaged_count {
         0 => Ok(()),
-        count => Err(fault(
+        count => Err(Fault::new(
             ErrorKind::Findings,
             format!("{} could not be read completely", count_of(count, "object")),
         )
@@ -94,7 +95,7 @@ pub(crate) async fn fill_primary(
 ) -> Result<u64> {
     let path = layout.store()?;
     let mut damaged_count = copy_store(from, &primary_store(&path, from.id())?).await?;
-    damaged_count += repository.copy_exported_tails(&path).await.map_err(lift)?;
+    damaged_count += repository.copy_exported_tails(&path).await?;
     if let Some(directory) = from.directory().filter(|_| !repository.is_export()) {
         copy_tails(directory, &path).map_err(io("copy the stream tails"))?;
     }
@@ -131,13 +132,13 @@ fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
                 "{} holds another store, which may have the newest backups",
                 path.display()
             );
-            return Err(fault(ErrorKind::Conflict, text).with_hint(
+            return Err(Fault::new(ErrorKind::Conflict, text).with_hint(
                 "do not empty it; specify it as --from, or move it elsewhere and import it later",
             ));
         }
         Err(_) => DirStore::create(path, id),
     }
-    .map_err(lift)
+    .map_err(Fault::from)
 }
 
 /// Copies the objects that `to` lacks, including damaged ones, because most of a damaged pack is still usable. Returns
@@ -147,9 +148,9 @@ async fn copy_store(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     let total = missing
         .iter()
         .fold(0_u64, |sum, listed| sum.saturating_add(listed.len));
-    let (free, destination) = (to.space().await.map_err(lift)?.free, to.path().display());
+    let (free, destination) = (to.space().await?.free, to.path().display());
     if total > free {
-        return Err(fault(
+        return Err(Fault::new(
             ErrorKind::NoSpace,
             format!(
                 "{} must be copied, but {destination} has only {} free",
@@ -179,7 +180,7 @@ async fn copy_store(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
         let Some(joined) = tasks.join_next().await else {
             return Ok(damaged_count);
         };
-        let (len, is_intact) = joined.map_err(lift_display)?;
+        let (len, is_intact) = joined.map_err(invalid)?;
         bytes_in_flight -= len;
         if !is_intact? {
             damaged_count += 1;
@@ -200,10 +201,7 @@ async fn list_missing_objects(from: &Arc<dyn Store>, to: &DirStore) -> Result<Ve
     for area in [Area::Audit, Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
         let (mut after, mut objects) = (None, Vec::new());
         loop {
-            let page = from
-                .list(area, after.as_ref(), limits::LIST_PAGE)
-                .await
-                .map_err(lift)?;
+            let page = from.list(area, after.as_ref(), limits::LIST_PAGE).await?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
             objects.extend(page);
@@ -215,7 +213,7 @@ async fn list_missing_objects(from: &Arc<dyn Store>, to: &DirStore) -> Result<Ve
             objects.drain(..first_copied);
         }
         for listed in objects {
-            if to.head(&listed.name).await.map_err(lift)? != Some(listed.len) {
+            if to.head(&listed.name).await? != Some(listed.len) {
                 missing.push(listed);
             }
         }
@@ -227,7 +225,7 @@ async fn list_missing_objects(from: &Arc<dyn Store>, to: &DirStore) -> Result<Ve
 async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<bool> {
     let body = match from.get(&listed.name, max_object_len(&listed.name)).await {
         Ok(body) => body,
-        Err(error) if error.is_outage() || error.is_denied() => return Err(lift(error)),
+        Err(error) if error.is_outage() || error.is_denied() => return Err(Fault::from(error)),
         Err(error) => {
             message!("warning: {error}");
             return Ok(false);
@@ -240,10 +238,10 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
     if let Some(id) = damaged {
         message!("warning: {} is damaged", listed.name);
         // Record the pack before storing it, because a resumed rebuild skips the packs that are already stored.
-        record_suspect_pack(to.path(), id).map_err(lift)?;
+        record_suspect_pack(to.path(), id)?;
     }
-    let mut upload = to.begin_upload().await.map_err(lift)?;
-    upload.write(body).await.map_err(lift)?;
-    upload.replace(&listed.name).await.map_err(lift)?;
+    let mut upload = to.begin_upload().await?;
+    upload.write(body).await?;
+    upload.replace(&listed.name).await?;
     Ok(damaged.is_none())
 }

@@ -11,9 +11,12 @@ use crate::{
         setup,
     },
     context::Context,
-    error::{Result, conflict, invalid, io, lift, lift_display},
 };
-use holdfast_core::{cluster_generation, message};
+use holdfast_core::{
+    Fault, Result, cluster_generation,
+    fault::{conflict, invalid, io},
+    message,
+};
 use holdfast_net::{
     address::with_port,
     client::{ClientTls, ConnectOptions, NewestGeneration, connect},
@@ -62,16 +65,13 @@ impl Installation {
         }
         let is_finished = !layout.identity.join(PLAN_FILE).exists();
         let file = plan_path(&layout, is_finished);
-        let cluster = ControllerIdentity::load(&layout.identity)
-            .map_err(lift)?
-            .seed
-            .cluster;
+        let cluster = ControllerIdentity::load(&layout.identity)?.seed.cluster;
         if !file.exists() || cluster != kit.cluster {
             return Err(occupied(&layout));
         }
-        let plan = serde_json::from_slice(&durable::read(&file, PLAN_MAX).map_err(lift)?);
+        let plan = serde_json::from_slice(&durable::read(&file, PLAN_MAX)?);
         Ok(Some(Self {
-            plan: plan.map_err(lift_display)?,
+            plan: plan.map_err(invalid)?,
             layout,
             is_finished,
         }))
@@ -103,7 +103,7 @@ impl Installation {
             layout.site = server.site.to_string();
         }
         layout.make_config_dir()?;
-        durable::create_private_dir(&layout.identity).map_err(lift)?;
+        durable::create_private_dir(&layout.identity)?;
         let (primary, primary_credentials) = match &bucket {
             Some(bucket) => (bucket.location.clone(), Some(bucket.credentials.clone())),
             None => (layout.store()?.display().to_string(), None),
@@ -115,7 +115,7 @@ impl Installation {
             is_finished: false,
         };
         installation.save_plan()?;
-        let name = "ctl1".parse().map_err(lift_display)?;
+        let name = "ctl1".parse().map_err(invalid)?;
         let mut identity = init::controller_identity(kit, &name, generation)?;
         identity.seed.admin_public_keys = context.admin_public_keys;
         init::save_controller(&installation.layout, &identity, bucket.as_ref(), &address)?;
@@ -155,8 +155,8 @@ impl Installation {
 
     pub fn save_plan(&self) -> Result<()> {
         let path = plan_path(&self.layout, self.is_finished);
-        let bytes = serde_json::to_vec(&self.plan).map_err(lift_display)?;
-        durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(lift)?;
+        let bytes = serde_json::to_vec(&self.plan).map_err(invalid)?;
+        durable::write(&path, &bytes, durable::PRIVATE_FILE)?;
         if self.layout.is_for_service() {
             self.layout.chown_file_to_service(&path)?;
         }
@@ -180,7 +180,7 @@ fn plan_path(layout: &Layout, is_finished: bool) -> PathBuf {
         .join(if is_finished { FINISHED_FILE } else { PLAN_FILE })
 }
 
-pub(super) fn occupied(layout: &Layout) -> holdfast_net::Fault {
+pub(super) fn occupied(layout: &Layout) -> holdfast_core::Fault {
     conflict(format!("{} already belongs to a controller", layout.config_dir.display())).with_hint(format!(
         "if that controller is lost, stop it, and move {} and {} elsewhere; otherwise choose another --controller-dir",
         layout.identity.display(),
@@ -195,7 +195,7 @@ pub(super) fn address(args: &ReplaceArgs, survey: &Survey) -> Result<String> {
         invalid("the stores do not record the controller's address")
             .with_hint("add --address HOST:PORT, with the address that the agents use")
     })?;
-    with_port(address).map_err(lift)
+    with_port(address).map_err(Fault::from)
 }
 
 /// The generation of the new controller. Agents and contexts refuse one that is lower than a generation they have seen.
@@ -212,8 +212,8 @@ pub(super) fn next_generation(config_dir: &Path, kit: &RecoveryKit, survey: &Sur
 
 /// Refuses to replace a controller that still answers, because its agents and stores would be taken from it.
 async fn refuse_if_running(kit: &RecoveryKit, survey: &Survey, address: &str) -> Result<()> {
-    let identity = admin::issue(kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
-    let tls = ClientTls::for_renewal(&identity, kit.root.certificate()).map_err(lift)?;
+    let identity = admin::issue(kit, KIT_ADMIN.parse().map_err(invalid)?, 1)?;
+    let tls = ClientTls::for_renewal(&identity, kit.root.certificate())?;
     let options = ConnectOptions {
         connect_timeout: PROBE_TIMEOUT,
         ..ConnectOptions::default()
@@ -275,7 +275,7 @@ fn plan(
         if let Some(document) = &store.document {
             let (document, _) = settings_of(document, presence, survey)?;
             stores.push(SecondaryStore {
-                document: serde_json::to_string(&document).map_err(lift_display)?,
+                document: serde_json::to_string(&document).map_err(invalid)?,
                 name: document.name,
                 id: store.id,
                 secret: None,
@@ -331,7 +331,7 @@ pub(super) fn settings_of(
 /// Converts a credentials file into stored credentials, because the controller's account may be unable to read it.
 /// Returns `None` if it selects a role of this host, which only a file can do.
 fn inline_credentials(file: &Path) -> Result<Option<Zeroizing<String>>> {
-    let read = |path: &Path| durable::read_text(path, CREDENTIALS_MAX).map_err(lift);
+    let read = |path: &Path| durable::read_text(path, CREDENTIALS_MAX).map_err(Fault::from);
     // The parser's message could quote a secret.
     let parsed = read(file)?.parse::<toml::Table>();
     let mut settings = parsed.map_err(|_| invalid(format!("{} is not valid TOML", file.display())))?;
@@ -374,7 +374,7 @@ async fn prepare_primary(
         let origin = &survey.best_origin().store;
         let repository = OfflineRepository::open_keys(Arc::clone(origin), kit).await;
         // The merge repairs damaged objects from the other stores, and reports those that remain.
-        rebuild::fill_primary(layout, origin, &repository.map_err(lift)?).await?;
+        rebuild::fill_primary(layout, origin, &repository?).await?;
         return Ok(None);
     };
     let location = &primary.place.location;

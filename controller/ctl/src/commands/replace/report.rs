@@ -4,10 +4,9 @@ use super::survey::{ListedStore, Place, Presence, Survey};
 use crate::{
     cli::ReplaceArgs,
     commands::recover,
-    error::{Result, findings},
     output::{count_of, short_time},
 };
-use holdfast_core::{Name, SnapshotId, SourceRef, shell};
+use holdfast_core::{Name, Result, SnapshotId, SourceRef, fault::findings, shell};
 use holdfast_restore::{Cause, OfflineRepository};
 use holdfast_store::{ObjectKind, ObjectName};
 use serde::Serialize;

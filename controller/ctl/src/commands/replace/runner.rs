@@ -5,9 +5,12 @@ use crate::{
     cluster::Cluster,
     commands::{init, setup},
     context::Context,
-    error::{Result, io, lift, unavailable},
 };
-use holdfast_core::shell;
+use holdfast_core::{
+    Result,
+    fault::{io, unavailable},
+    shell,
+};
 use holdfast_net::{durable, retry::Backoff};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -122,7 +125,7 @@ fn spawn(installation: &Installation, log: &Path) -> Result<Child> {
         .ok()
         .filter(|path| path.exists())
         .unwrap_or_else(|| PROGRAM.into());
-    durable::write(log, b"", durable::PRIVATE_FILE).map_err(lift)?;
+    durable::write(log, b"", durable::PRIVATE_FILE)?;
     let open = || {
         let file = fs::File::options().append(true).open(log);
         file.map_err(io(format!("open {}", log.display())))
@@ -195,6 +198,6 @@ fn allow_writes(directories: &[PathBuf]) -> Result<bool> {
     fs::create_dir_all(DROP_IN_DIR)
         .and_then(|()| fs::set_permissions(DROP_IN_DIR, fs::Permissions::from_mode(0o755)))
         .map_err(io(format!("create {DROP_IN_DIR}")))?;
-    durable::write(&file, text.as_bytes(), 0o644).map_err(lift)?;
+    durable::write(&file, text.as_bytes(), 0o644)?;
     Ok(true)
 }

@@ -7,9 +7,11 @@ use super::records::{CatalogBackup, SignedSettings};
 use crate::{
     cli::ReplaceArgs,
     commands::{access::audit::StoredAudit, recover},
-    error::{Result, conflict, denied, invalid, io, lift, lift_display, not_found, unavailable},
 };
-use holdfast_core::{Name, StoreId, UnixMillis, cluster_generation};
+use holdfast_core::{
+    Name, Result, StoreId, UnixMillis, cluster_generation,
+    fault::{conflict, denied, invalid, io, not_found, unavailable},
+};
 use holdfast_net::{
     audit_copy::Settings,
     kit::RecoveryKit,
@@ -69,7 +71,7 @@ impl Place {
             return recover::open_directory(&self.location);
         };
         match tokio::time::timeout(OPEN_TIMEOUT, StoreKind::open(&self.location, credentials, None)).await {
-            Ok(store) => Ok(store.map_err(lift)? as Arc<dyn Store>),
+            Ok(store) => Ok(store? as Arc<dyn Store>),
             Err(_) => Err(unavailable(format!("{} does not answer", self.location))),
         }
     }
@@ -92,9 +94,9 @@ impl FoundStore {
     pub async fn read(place: Place, kit: &RecoveryKit) -> Result<Self> {
         let store = place.open().await?;
         let repository = OfflineRepository::open_keys(Arc::clone(&store), kit).await;
-        let repository = repository.map_err(lift)?;
-        let backup = CatalogBackup::newest(&repository.catalog_records(kit).await.map_err(lift)?);
-        let owner = store.owner().await.map_err(lift)?;
+        let repository = repository?;
+        let backup = CatalogBackup::newest(&repository.catalog_records(kit).await?);
+        let owner = store.owner().await?;
         check_kit(&place.location, &repository, owner, kit)?;
 
         let audit = StoredAudit::open(Arc::clone(&store), kit.clone()).await?;
@@ -103,7 +105,7 @@ impl FoundStore {
         let claims = match place.credentials.clone().filter(|_| is_bucket) {
             Some(credentials) => {
                 let bucket = BucketStore::open(&place.location, credentials).await;
-                bucket.map_err(lift)?.claims().await.map_err(lift)?
+                bucket?.claims().await?
             }
             None => Vec::new(),
         };
@@ -324,8 +326,8 @@ impl Survey {
     }
 
     fn secondary(&self, record: &SecondaryStore) -> Result<ListedStore> {
-        let document: StoreDocument = serde_json::from_str(&record.document).map_err(lift_display)?;
-        document.check().map_err(lift_display)?;
+        let document: StoreDocument = serde_json::from_str(&record.document).map_err(invalid)?;
+        document.check().map_err(invalid)?;
         let recorded = if document.has_stored_credentials() {
             let secret = self.newest_secret(|server| {
                 let same = server.stores.iter().find(|store| store.id == record.id);

@@ -4,12 +4,11 @@ use crate::{
     address::{Address, At},
     cli::{RestoreArgs, RestoreLayout, Timeline},
     cluster::Cluster,
-    error::{Result, invalid},
 };
 use holdfast_client::events::{database_of, wal_stop};
-use holdfast_core::{SourceRef, UnixMillis, shell};
+use holdfast_core::{Result, SourceRef, UnixMillis, fault::invalid, shell};
 use holdfast_driver_dump::client as logical;
-use holdfast_restore::events::EventId;
+use holdfast_job::event::EventId;
 use std::sync::Arc;
 
 /// Replaces `--before` with the equivalent options. An event in a stream has none, so it is kept for the selection of

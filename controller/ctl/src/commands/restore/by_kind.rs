@@ -11,11 +11,14 @@ use crate::{
     },
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
-    error::{Result, invalid, io, lift},
     output::{self, Format},
     progress::Ticker,
 };
-use holdfast_core::{JobId, Name, message};
+use holdfast_core::{
+    Fault, JobId, Name, Result,
+    fault::{invalid, io},
+    message,
+};
 use holdfast_driver_dump::{client as logical, restore::Physical};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo};
 use holdfast_kind::restore::Restore;
@@ -232,7 +235,7 @@ impl Request<'_> {
         let is_selected = !self.dump.table.is_empty() || self.server.database.is_some();
         let backup = if is_selected && self.files.paths.is_empty() && self.files.layout == RestoreLayout::Auto
         {
-            Backup::find(snapshot).await.map_err(lift)?
+            Backup::find(snapshot).await?
         } else {
             None
         };
@@ -352,7 +355,7 @@ impl KindRestore {
         let restoring = restorer::restore(Box::new(self.restorer.clone()), &self.snapshot, dir, options);
         in_phase("restore", &self.snapshot.root().clear.source, restoring)
             .await
-            .map_err(lift)
+            .map_err(Fault::from)
     }
 
     pub(in super::super) async fn run_locally(&self) -> Result<()> {

@@ -3,11 +3,10 @@
 use super::{on_agent, postgres::note_text, postgres_report, report};
 use crate::{
     commands::backup::job,
-    error::Result,
     rows::{ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::LocalOutcome;
-use holdfast_net::Fault;
+use holdfast_core::{Fault, Result};
 use holdfast_proto::job_state;
 use holdfast_restore::{restorer::Report, shown};
 

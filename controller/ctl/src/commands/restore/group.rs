@@ -18,13 +18,16 @@ use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
     commands::backup::group,
-    error::{Result, corrupt, fault, invalid, not_found},
     output::{self, Format, short_time},
     rows::GroupRunRow,
 };
 use consistency::{ConsistentPoint, Roles};
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, escape, exact_time, message};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SnapshotId, SourceRef, UnixMillis, escape, exact_time,
+    fault::{corrupt, invalid, not_found},
+    message,
+};
 use holdfast_proto::group_run_state;
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
@@ -204,7 +207,7 @@ fn outcome(subject: &str, members: &[Member], restored: &[RestoredMember], accep
         "{subject} was not restored completely; failed members: {}",
         sources.join(", ")
     );
-    Err(fault(kind, text).with_hint(format!(
+    Err(Fault::new(kind, text).with_hint(format!(
         "fix the cause and restore those members alone: {}",
         selectors.join(", ")
     )))

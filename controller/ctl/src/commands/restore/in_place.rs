@@ -7,11 +7,13 @@ use super::successor;
 use crate::{
     cli::RestoreArgs,
     cluster::{Cluster, Control},
-    error::{Result, invalid, not_found},
 };
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, Name, SourceRef, escape, message, shell};
-use holdfast_net::Fault;
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SourceRef, escape,
+    fault::{invalid, not_found},
+    message, shell,
+};
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
 use holdfast_restore::pattern::is_pattern;

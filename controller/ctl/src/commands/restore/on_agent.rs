@@ -5,12 +5,11 @@ use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
     commands::backup::job,
-    error::{Result, unsupported},
     output::{self, Format},
     rows::{CheckFinding, ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::{AgentRestore, RestorePlan};
-use holdfast_core::message;
+use holdfast_core::{Result, fault::unsupported, message};
 use holdfast_driver_postgres::restore::RETURN_TO_PRODUCTION;
 use holdfast_proto::job_state;
 use holdfast_restore::Snapshot;

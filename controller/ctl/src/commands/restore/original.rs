@@ -4,8 +4,7 @@
 //! advice therefore limits both the permission and the target to the directories of the source.
 
 use crate::{cli::RestoreArgs, cluster::Cluster};
-use holdfast_core::{ErrorKind, Name, SourceRef, escape, shell};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault, Name, SourceRef, escape, shell};
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,8 @@
 //! Starts the server on a restored PostgreSQL cluster.
 
-use crate::{
-    error::{Result, fault, internal, lift},
-    rows::ClusterReportRow,
-};
+use crate::rows::ClusterReportRow;
 use holdfast_client::restore::LocalOutcome;
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::{ErrorKind, Fault, Result, fault::internal, message};
 use holdfast_driver_postgres::restore::{
     self as postgres, Lsn, Note, PostgresError, Start, Started, Starting,
 };
@@ -107,7 +104,7 @@ pub(crate) async fn start_and_wait(
     let started = started.map_err(|error| internal(error.to_string()))?;
     started.map_err(|error| match error {
         // Replace the usual hint for an interrupted restore: this restore is complete, and the server keeps running.
-        RestoreError::Interrupted => fault(
+        RestoreError::Interrupted => Fault::new(
             ErrorKind::Interrupted,
             "stopped waiting; the server continues to run",
         )
@@ -117,10 +114,10 @@ pub(crate) async fn start_and_wait(
         )),
         error => {
             // The user is on the server's host, and may therefore read its log.
-            if let RestoreError::Postgres(PostgresError::NotRecovered { said, .. }) = &error {
+            if let Some(PostgresError::NotRecovered { said, .. }) = error.downcast() {
                 message!("the server's last log lines:\n{said}");
             }
-            lift(error)
+            Fault::from(error)
         }
     })
 }

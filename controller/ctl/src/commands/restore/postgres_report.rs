@@ -1,11 +1,10 @@
 //! Describes a restored PostgreSQL cluster and determines the exit code, for local and agent restores alike.
 
 use crate::{
-    error::{Result, fault, internal},
     output::count_of,
     rows::{ClusterReportRow, DamagedBlock, RecoveryRow, ServerRow},
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, Result, fault::internal};
 use holdfast_driver_postgres::restore::RETURN_TO_PRODUCTION;
 use holdfast_restore::shown;
 
@@ -35,7 +34,7 @@ pub(super) fn describe(
             "{} could not be restored, so global/pg_control was not written and the server cannot start",
             count_of(failed_paths, "path")
         );
-        return Err(fault(ErrorKind::Partial, message)
+        return Err(Fault::new(ErrorKind::Partial, message)
             .with_hint("fix the cause and repeat the command with --in-place, or choose another snapshot"));
     }
     if !dry_run && !cluster.complete {
@@ -47,7 +46,7 @@ pub(super) fn describe(
     }
     match cluster.damaged_count {
         0 => Ok(()),
-        count => Err(fault(
+        count => Err(Fault::new(
             ErrorKind::Partial,
             format!(
                 "everything was restored, but {} already had checksum errors in the cluster when it was backed up", count_of(count, "block")

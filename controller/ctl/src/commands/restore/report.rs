@@ -2,12 +2,10 @@
 
 use super::{confirm::Origin, owners, postgres_report};
 use crate::{
-    error::{Result, fault},
     output::{self, Format, bytes, count_of},
     rows::ClusterReportRow,
 };
-use holdfast_core::{ErrorKind, message};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault, Result, message};
 use holdfast_restore::{OnRemoval, Problem, Problems, RestoreReport, plan::Plan, shown};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -279,7 +277,7 @@ pub(super) fn outcome(problems: &Problems) -> Result<()> {
         0 => Ok(()),
         count => Err(Fault {
             hint: problems.hint(),
-            ..fault(
+            ..Fault::new(
                 ErrorKind::Partial,
                 format!("{} could not be restored", count_of(count, "path")),
             )

@@ -7,7 +7,8 @@ use crate::{
 use holdfast_client::restore::{FileOptions, RecoveryOptions, RestoreRequest};
 use holdfast_driver_postgres::restore::{TargetAction, TargetTimeline};
 use holdfast_driver_volumes::restore as volumes;
-use holdfast_restore::{events::EventId, latest::Scope};
+use holdfast_job::event::EventId;
+use holdfast_restore::latest::Scope;
 
 pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest {
     RestoreRequest {

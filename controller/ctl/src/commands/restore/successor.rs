@@ -4,9 +4,8 @@ use crate::{
     address::{Address, At, parse_at},
     cli::RestoreArgs,
     cluster::{Cluster, Control},
-    error::{Result, lift_display},
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis, escape, message};
+use holdfast_core::{ErrorKind, Name, Result, UnixMillis, escape, fault::invalid, message};
 use holdfast_proto::v1;
 
 /// Warns if another source has newer backups of the requested data.
@@ -37,7 +36,7 @@ pub(super) async fn group(
     let Some(successor) = find(cluster, String::new(), name.to_string(), at).await? else {
         return Ok(name);
     };
-    let successor: Name = successor.parse().map_err(lift_display)?;
+    let successor: Name = successor.parse().map_err(invalid)?;
     // The number of a run belongs to the named group.
     if args.run.is_some() {
         message!("warning: group {successor} replaced {name} after a recovery, and has the newer backups");

@@ -1,8 +1,9 @@
 //! Decides how `controller.toml` must change so that the controller answers at another address.
 
-use crate::{
-    commands::cluster::address::REMOTE_ACCESS_HINT,
-    error::{Result, conflict, invalid, lift},
+use crate::commands::cluster::address::REMOTE_ACCESS_HINT;
+use holdfast_core::{
+    Result,
+    fault::{conflict, invalid},
 };
 use holdfast_net::{address::with_port, client::are_loopback};
 use serde::Deserialize;
@@ -40,7 +41,7 @@ pub(super) fn plan(config: &str, requested: &str) -> Result<Opening> {
         ))
         .with_hint(REMOTE_ACCESS_HINT)
     })?;
-    let (current, complete) = (*node.listen.get_ref(), with_port(requested).map_err(lift)?);
+    let (current, complete) = (*node.listen.get_ref(), with_port(requested)?);
     let host = complete.rsplit_once(':').map_or(requested, |(host, _)| host);
     let address = format!("{host}:{}", current.port());
     let has_port = complete == requested;

@@ -8,12 +8,15 @@ use crate::{
         policy::set_given,
     },
     document::Document,
-    error::{Result, conflict, invalid, lift, lift_display, not_found},
     output::count_of,
     prompt,
     rows::StoreRow,
 };
-use holdfast_core::{Name, SourceRef, message};
+use holdfast_core::{
+    Name, Result, SourceRef,
+    fault::{conflict, invalid, not_found},
+    message,
+};
 use holdfast_net::durable;
 use holdfast_policy::{Policy, STANDARD, STORED_CREDENTIALS, StoreDocument};
 use holdfast_store::StoreKind;
@@ -42,7 +45,7 @@ pub(crate) struct CopyPlan {
 pub(crate) async fn copy_plan(cluster: &Cluster, site: &Name) -> Result<CopyPlan> {
     let (sources, mut plan) = (apply::sources(cluster).await?, CopyPlan::default());
     for row in apply::policies(cluster).await? {
-        let mut policy = Policy::from_json(&row.document_text).map_err(lift_display)?;
+        let mut policy = Policy::from_json(&row.document_text).map_err(invalid)?;
         let name = policy.name.as_str();
         let users = sources
             .iter()
@@ -155,7 +158,7 @@ fn document(args: &AddStoreArgs, existing: Option<Value>) -> Result<Value> {
 }
 
 fn parse(document: Value) -> Result<StoreDocument> {
-    serde_json::from_value(document).map_err(lift_display)
+    serde_json::from_value(document).map_err(invalid)
 }
 
 fn change_set(store: StoreDocument) -> Result<ChangeSet> {
@@ -196,13 +199,13 @@ pub(super) fn read_credentials(
     if kind == Some(StoreKind::Sftp) {
         let ssh_key = args.ssh_key.as_ref().ok_or_else(missing_keys)?;
         let host_key = match &args.host_key {
-            Some(file) => durable::read_text(file, KEY_FILE_MAX).map_err(lift)?.to_string(),
+            Some(file) => durable::read_text(file, KEY_FILE_MAX)?.to_string(),
             None if kept.contains_key("host_key") => String::new(),
             None => return Err(missing_keys()),
         };
         return Ok(BucketCredentials {
             host_key,
-            secret: durable::read_text(ssh_key, KEY_FILE_MAX).map_err(lift)?,
+            secret: durable::read_text(ssh_key, KEY_FILE_MAX)?,
             ..BucketCredentials::default()
         });
     }
@@ -219,7 +222,7 @@ pub(super) fn read_credentials(
         false => "account key or SAS token",
     };
     let ca = match &args.ca_file {
-        Some(file) => durable::read_text(file, CA_FILE_MAX).map_err(lift)?.to_string(),
+        Some(file) => durable::read_text(file, CA_FILE_MAX)?.to_string(),
         None => String::new(),
     };
     Ok(BucketCredentials {
@@ -239,14 +242,14 @@ pub(super) fn read_credentials(
     })
 }
 
-fn missing_keys() -> holdfast_net::Fault {
+fn missing_keys() -> holdfast_core::Fault {
     invalid("an SSH server needs --host-key and --ssh-key").with_hint(
         "--host-key is a copy of the server's /etc/ssh/ssh_host_ed25519_key.pub, and --ssh-key is a private key that \
          the server accepts",
     )
 }
 
-fn missing_endpoint() -> holdfast_net::Fault {
+fn missing_endpoint() -> holdfast_core::Fault {
     invalid("a bucket needs --endpoint")
         .with_hint("for example, https://s3.REGION.amazonaws.com or https://ACCOUNT.blob.core.windows.net")
 }

@@ -3,10 +3,11 @@
 use crate::{
     cli::{OutputArgs, stores::GcArgs},
     cluster::{Cluster, request_id},
-    error::Result,
     output::{self, bytes},
 };
 use holdfast_client::row;
+use holdfast_core::Result;
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -44,7 +45,12 @@ pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
         ignore_undo_period,
         discard_unknown,
     };
-    let response = cluster.control().gc(request).await?.into_inner();
+    let response = cluster
+        .control()
+        .gc(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let report = GcReport {
         dry_run,
         ..response.into()

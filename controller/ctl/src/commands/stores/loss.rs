@@ -4,11 +4,10 @@ use crate::{
     cli::stores::LossCommand,
     cluster::{Cluster, Control, bytes_of, request_id, wire_source},
     commands::backup::snapshot::resolve_snapshot,
-    error::Result,
     output::{count_of, report_as},
     prompt,
 };
-use holdfast_core::{SourceRef, message};
+use holdfast_core::{Result, SourceRef, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 

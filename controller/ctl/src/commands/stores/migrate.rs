@@ -3,10 +3,10 @@
 use crate::{
     cli::MigrateArgs,
     cluster::{Cluster, retry},
-    error::{Result, fault, invalid},
     output::{self, bytes, count_of},
 };
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::{ErrorKind, Fault, Result, fault::invalid, message};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
@@ -122,7 +122,8 @@ pub(crate) async fn run(cluster: &Cluster, args: &MigrateArgs) -> Result<()> {
         for warning in cluster
             .control()
             .migrate_store(request)
-            .await?
+            .await
+            .map_err(from_status)?
             .into_inner()
             .warnings
         {
@@ -146,7 +147,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &MigrateArgs) -> Result<()> {
         was_migrating && !state.is_migrating,
         was_bucket == state.is_bucket,
     ) {
-        (true, true) => return Err(fault(ErrorKind::Interrupted, "the migration was cancelled")),
+        (true, true) => return Err(Fault::new(ErrorKind::Interrupted, "the migration was cancelled")),
         (true, false) if state.is_bucket => message!(
             "{COPIED} The old copies are no longer updated; to free their space, delete packs/, roots/, keys/, catalog/ and \
              audit/ in each controller's store directory, and nothing else there."

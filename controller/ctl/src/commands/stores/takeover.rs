@@ -13,12 +13,15 @@ use crate::{
         get,
         recover::{self, findings},
     },
-    error::{Result, fault, invalid, lift, lift_display, not_found},
     output::{self, count_of},
     rows::VaultRow,
 };
-use holdfast_core::{ErrorKind, Name, StoreId, escape, limits, message};
-use holdfast_net::{Fault, kit::RecoveryKit};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, StoreId, escape,
+    fault::{invalid, not_found},
+    limits, message,
+};
+use holdfast_net::{kit::RecoveryKit, status::from_status};
 use holdfast_proto::v1;
 use holdfast_restore::{Cause, OfflineRepository, RecoveredVault};
 use serde::Serialize;
@@ -60,7 +63,7 @@ struct Report<'a> {
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let kit = RecoveryKit::load(&args.kit)?;
     let (repository, store_id) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
     let is_primary = check_store(cluster, store_id).await?;
     // Objects that this cluster wrote do not count, because the old kit is not expected to open them.
@@ -71,7 +74,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         .cloned()
         .collect();
     let gaps = if repository.is_export() {
-        repository.gaps().await.map_err(lift)?
+        repository.gaps().await?
     } else {
         repository.missing_roots()
     };
@@ -129,7 +132,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     // Fail if anything was not imported.
     findings::require_complete_store(&refused, &gaps)?;
     match report.left {
-        0 if report.incomplete > 0 => Err(fault(
+        0 if report.incomplete > 0 => Err(Fault::new(
             ErrorKind::Findings,
             format!(
                 "snapshots or WAL pages that lack some of their data: {}",
@@ -140,7 +143,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             "connect the other stores, from which they are repaired; `holdfastctl status` names the sources",
         )),
         0 => audit.require_intact().and(report.access.require_complete()),
-        left => Err(fault(
+        left => Err(Fault::new(
             ErrorKind::Findings,
             format!("snapshots or WAL pages that were not imported: {left}"),
         )
@@ -202,7 +205,7 @@ pub(crate) async fn submit(
         never = print_progress(cluster) => match never {},
     };
     let imported = response
-        .map_err(|status| add_retry_hint(Fault::from(status)))?
+        .map_err(|status| add_retry_hint(from_status(&status)))?
         .into_inner();
 
     for reason in &imported.reasons {
@@ -243,7 +246,7 @@ fn check_exported_streams(repository: &OfflineRepository, accepts_loss: bool) ->
     for source in repository.exported_streams() {
         let text = format!("the newest streamed data of {source} cannot be imported from this location");
         if !accepts_loss {
-            return Err(fault(ErrorKind::Findings, text).with_hint(
+            return Err(Fault::new(ErrorKind::Findings, text).with_hint(
                 "nothing was imported; create the controller from this export with `holdfastctl recover --rebuild`, or use --accept-loss",
             ));
         }
@@ -288,7 +291,12 @@ fn report_new_epochs(repository: &OfflineRepository, vaults_before: &[VaultRow])
 
 /// Fails unless `id` is one of the controller's stores. Returns whether it is the primary store.
 async fn check_store(cluster: &Cluster, id: StoreId) -> Result<bool> {
-    let status = cluster.control().status(v1::StatusRequest {}).await?.into_inner();
+    let status = cluster
+        .control()
+        .status(v1::StatusRequest {})
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let is_primary = status.stores.iter().any(|store| store.id == id.as_bytes()[..]);
     if is_primary || status.copies.iter().any(|store| store.id == id.as_bytes()[..]) {
         return Ok(is_primary);
@@ -309,7 +317,7 @@ pub(crate) async fn request_messages(
     let known_vaults = get::vaults(cluster).await?;
     let known_agents = get::agents(cluster).await?;
     let empty = v1::TakeOverRequest::default;
-    let records = repository.catalog_records(kit).await.map_err(lift)?;
+    let records = repository.catalog_records(kit).await?;
     let mut parts: Vec<_> = records
         .chunks(PART_BYTES)
         .map(|part| v1::TakeOverRequest {
@@ -325,7 +333,7 @@ pub(crate) async fn request_messages(
             printed_at = Instant::now();
         }
         let (id, name) = (vault.keys.vault(), name_of(vault)?);
-        let roots = repository.found_roots(&vault.keys).await.map_err(lift)?;
+        let roots = repository.found_roots(&vault.keys).await?;
         if known_vaults
             .iter()
             .any(|known| known.id != id && known.name == name.as_str())
@@ -387,7 +395,7 @@ fn name_of(vault: &RecoveredVault) -> Result<Name> {
         None => format!("vault-{}", vault.keys.vault())
             .to_lowercase()
             .parse()
-            .map_err(lift_display),
+            .map_err(invalid),
     }
 }
 

@@ -3,10 +3,9 @@
 use super::add::{Settings, has_credentials, read_credentials};
 use crate::{
     cli::TestStoreArgs,
-    error::{Result, fault, invalid, lift},
     output::{self, Format},
 };
-use holdfast_core::{Accounts, ErrorKind, message};
+use holdfast_core::{Accounts, ErrorKind, Fault, Result, fault::invalid, message};
 use holdfast_net::shutdown;
 use holdfast_store::{
     BucketStore, CredentialSource, StoreKind, admission::Report, contract::Check, test_location,
@@ -28,11 +27,11 @@ struct TestResult<'a> {
 pub(crate) async fn run(args: &TestStoreArgs) -> Result<()> {
     let location = &args.location;
     if let Some(file) = args.credentials.as_ref().filter(|_| args.admission_only) {
-        let store = BucketStore::open(location, file).await.map_err(lift)?;
-        return output::report_as(&store.admit().await.map_err(lift)?, Format::Json, String::new);
+        let store = BucketStore::open(location, file).await?;
+        return output::report_as(&store.admit().await?, Format::Json, String::new);
     }
     let credentials = credentials(args)?;
-    let stop = shutdown::on_signals().map_err(lift)?;
+    let stop = shutdown::on_signals()?;
     let notice = stop.clone();
     tokio::spawn(async move {
         notice.cancelled().await;
@@ -42,7 +41,7 @@ pub(crate) async fn run(args: &TestStoreArgs) -> Result<()> {
         );
     });
     let tested = test_location(location, credentials, stop.cancelled()).await;
-    let mut test = tested.map_err(lift)?;
+    let mut test = tested?;
     test.report
         .add_untested("access by other users and hosts, and from the service's sandbox");
     if StoreKind::of(location).is_some_and(StoreKind::has_bucket) {
@@ -60,8 +59,8 @@ pub(crate) async fn run(args: &TestStoreArgs) -> Result<()> {
     output::report_as(&result, args.output.output, || text(&result))?;
     match result.passed {
         true => Ok(()),
-        false if stop.is_cancelled() => Err(fault(ErrorKind::Interrupted, "the test was interrupted")),
-        false => Err(fault(
+        false if stop.is_cancelled() => Err(Fault::new(ErrorKind::Interrupted, "the test was interrupted")),
+        false => Err(Fault::new(
             ErrorKind::Findings,
             format!("{location} did not pass the test"),
         )),

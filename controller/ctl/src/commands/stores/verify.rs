@@ -7,14 +7,16 @@ pub(crate) mod test_restore;
 use crate::{
     cluster::Cluster,
     commands::{apply, data::Opener, get},
-    error::{Result, denied, fault, lift, not_found, unavailable},
     output::{self, Format, bytes, count_of},
     progress::Ticker,
     rows::{SnapshotRow, id},
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId, is_range_entry, message};
-use holdfast_driver_postgres::restore::Generation;
-use holdfast_net::Fault;
+use holdfast_core::{
+    ErrorKind, Fault, Generation, Result, SnapshotId, SourceRef, VaultId,
+    fault::{denied, not_found, unavailable},
+    is_range_entry, message,
+};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1::{self, verify_stores_response::Body};
 use holdfast_repo::RepoError;
 use holdfast_restore::{Problem, Progress, Verifier, VerifyReport, shown};
@@ -134,7 +136,7 @@ fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
         )
         .with_hint("`holdfastctl verify` without a source checks the stores and needs no keys")),
         0 => Ok(()),
-        count if report.findings.iter().all(is_about_controller) => Err(fault(
+        count if report.findings.iter().all(is_about_controller) => Err(Fault::new(
             ErrorKind::Findings,
             format!(
                 "the leader's store is intact, but {} could not be verified",
@@ -142,7 +144,7 @@ fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
             ),
         )
         .with_hint("holdfastctl cluster members")),
-        count if report.findings.iter().all(is_about_unchecked_store) => Err(fault(
+        count if report.findings.iter().all(is_about_unchecked_store) => Err(Fault::new(
             ErrorKind::Findings,
             format!(
                 "{} could not be checked or repaired",
@@ -150,7 +152,7 @@ fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
             ),
         )
         .with_hint("holdfastctl get stores")),
-        count if report.lacks_only_keys() => Err(fault(
+        count if report.lacks_only_keys() => Err(Fault::new(
             ErrorKind::Findings,
             format!(
                 "{} could not be verified, because a key is missing",
@@ -158,7 +160,7 @@ fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
             ),
         )
         .with_hint("run `holdfastctl key status`; if it reports no problem, the data may be damaged")),
-        count => Err(fault(
+        count => Err(Fault::new(
             ErrorKind::Findings,
             format!("{} damaged or missing", count_of(count, "object")),
         )
@@ -209,9 +211,14 @@ async fn verify_stores(
     report: &mut Report,
 ) -> Result<()> {
     let request = v1::VerifyStoresRequest { read_data };
-    let mut stream = cluster.control().verify_stores(request).await?.into_inner();
+    let mut stream = cluster
+        .control()
+        .verify_stores(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
     let mut summary = None;
-    while let Some(message) = stream.message().await? {
+    while let Some(message) = stream.message().await.map_err(from_status)? {
         match message.body {
             Some(Body::Finding(v1::Finding {
                 object,
@@ -276,7 +283,7 @@ async fn verify_snapshots(
         for row in rows {
             let outcome = tokio::select! {
                 outcome = verify_snapshot(&opener, &verifier, &row, report, format) => outcome,
-                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
+                _ = tokio::signal::ctrl_c() => Err(Fault::new(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.snapshots += 1;
             match outcome {
@@ -335,11 +342,11 @@ async fn verify_journals(
         for page_id in pages {
             let verifying = async {
                 let page = opener.page(&row.name, vault, page_id).await?;
-                verifier.verify(&page).await.map_err(lift)
+                verifier.verify(&page).await.map_err(Fault::from)
             };
             let outcome = tokio::select! {
                 outcome = verifying => outcome,
-                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
+                _ = tokio::signal::ctrl_c() => Err(Fault::new(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.pages += 1;
             let describe_path = |path: &str| {
@@ -400,7 +407,7 @@ async fn verify_snapshot(
     format: Format,
 ) -> Result<()> {
     let snapshot = opener.open(row).await?;
-    let result = verifier.verify(&snapshot).await.map_err(lift)?;
+    let result = verifier.verify(&snapshot).await?;
     let describe_path = |path: &str| format!("{}@{} {path}", row.source, row.id);
     report.add_result(result, describe_path, &[row.id], format);
     Ok(())

@@ -5,12 +5,14 @@ use crate::{
     cli::UndoArgs,
     cluster::{Cluster, Control, job_id, request_id},
     commands::backup::job,
-    error::{Result, fault, internal, invalid, lift_display, unsupported},
 };
 use holdfast_client::cluster::wire_source;
-use holdfast_core::ErrorKind;
+use holdfast_core::{
+    ErrorKind, Fault, Result,
+    fault::{internal, invalid, unsupported},
+};
+use holdfast_job::undo::{Order, Report};
 use holdfast_proto::{undo::REPORT_FINDING, v1};
-use holdfast_restore::undo::order::{Order, Report};
 use parking_lot::Mutex;
 use serde_json::json;
 use std::sync::{
@@ -67,14 +69,14 @@ impl Prepared {
         };
         let finished = tokio::select! {
             finished = job::follow(cluster, id) => finished,
-            () = signalled => Err(fault(ErrorKind::Interrupted, "cancelled")),
+            () = signalled => Err(Fault::new(ErrorKind::Interrupted, "cancelled")),
         };
         if finished
             .as_ref()
             .is_err_and(|error| error.kind == ErrorKind::Interrupted)
         {
             cluster.cancel_job(id).await?;
-            return Err(fault(ErrorKind::Interrupted, format!("cancelled job {id}"))
+            return Err(Fault::new(ErrorKind::Interrupted, format!("cancelled job {id}"))
                 .with_hint("repeat the command with --dry-run to see what remains to be undone"));
         }
         let job = finished?;
@@ -84,10 +86,10 @@ impl Prepared {
                     .with_hint("upgrade it, or use --into")
             }
             _ if error.kind == ErrorKind::Interrupted => {
-                fault(error.kind, format!("job {id} was interrupted"))
+                Fault::new(error.kind, format!("job {id} was interrupted"))
                     .with_hint("repeat the command with --dry-run to see what remains to be undone")
             }
-            Some(reason) => fault(error.kind, format!("agent {}: {reason}", job.agent)),
+            Some(reason) => Fault::new(error.kind, format!("agent {}: {reason}", job.agent)),
             None => error,
         })?;
         let finding = job.findings.iter().find(|finding| finding.what == REPORT_FINDING);
@@ -96,7 +98,7 @@ impl Prepared {
                 .ok_or_else(|| internal(format!("job {id} reported no result")))?
                 .why,
         )
-        .map_err(lift_display)?;
+        .map_err(invalid)?;
         self.order.lock().end = report.end;
         Ok(report)
     }

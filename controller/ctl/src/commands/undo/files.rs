@@ -6,17 +6,21 @@ use crate::{
     cli::UndoArgs,
     cluster::{Cluster, bytes_of},
     commands::{backup::job, restore::by_kind::submit},
-    error::{Result, fault, internal, invalid, lift, lift_display, not_found, unsupported},
     rows::{JobRow, SnapshotRow},
 };
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, Name, SnapshotId, count_of, shell};
-use holdfast_dump::undo::{Item, Outcome};
+use holdfast_core::{
+    ErrorKind, Fault, Name, Result, SnapshotId, count_of,
+    fault::{internal, invalid, not_found, unsupported},
+    shell,
+};
+use holdfast_job::{
+    event::EventId,
+    undo::{Item, Outcome},
+};
 use holdfast_proto::{job_state, v1};
 use holdfast_restore::{
-    Snapshot,
-    events::EventId,
-    shown,
+    Snapshot, shown,
     undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
 };
 use serde_json::{Value, json};
@@ -152,7 +156,7 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
             invalid("files are restored to their original paths by an agent").with_hint("omit --into")
         );
     }
-    let mut lost = Lost::between(&snapshot, &previous).await.map_err(lift)?;
+    let mut lost = Lost::between(&snapshot, &previous).await?;
     // A recursive deletion may have been within one subdirectory at the time.
     let nearby = match lost.common_dir().zip(index) {
         Some((dir, index)) => left_out(&opener, args, &rows, index, dir.parent().unwrap_or(&dir)).await,
@@ -172,7 +176,7 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
                 .omit_deleted(&previous, &next)
                 .await
                 .map(|count| (count, next))
-                .map_err(lift),
+                .map_err(Fault::from),
             Err(fault) => Err(fault),
         };
         match compared {
@@ -216,7 +220,7 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
             "the next snapshot is partial; if it could not read some files, they count as deleted".to_owned()
         }),
     ];
-    let options = serde_json::to_string(&request).map_err(lift_display)?;
+    let options = serde_json::to_string(&request).map_err(invalid)?;
     Ok(Prepared {
         agent: args.agent.clone().unwrap_or_else(|| source.agent.clone()),
         spec: lost.common_dir().map(|dir| v1::SourceRestoreSpec {
@@ -234,9 +238,7 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
 
 /// Refuses the other kinds of snapshots, whose restores cannot be limited to what an event removed.
 async fn require_files(snapshot: &Snapshot, restore: &str) -> Result<()> {
-    let backup = holdfast_driver_postgres::restore::Backup::find(snapshot)
-        .await
-        .map_err(lift)?;
+    let backup = holdfast_driver_postgres::restore::Backup::find(snapshot).await?;
     let kind = snapshot.root().sealed.source_kind();
     if kind.is_none() && backup.is_none() {
         return Ok(());
@@ -345,7 +347,7 @@ impl Prepared {
         };
         tokio::select! {
             finished = job::follow(cluster, id) => finished,
-            () = signalled => Err(fault(ErrorKind::Interrupted, format!("stopped waiting; job {id} continues"))
+            () = signalled => Err(Fault::new(ErrorKind::Interrupted, format!("stopped waiting; job {id} continues"))
                 .with_hint(format!("holdfastctl job watch {id}, or holdfastctl job cancel {id}"))),
         }
     }

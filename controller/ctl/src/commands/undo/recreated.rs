@@ -1,6 +1,6 @@
 //! The conflicts file for recreated files. It has only names, because the old values remain in the backups.
 
-use crate::error::{Result, io};
+use holdfast_core::{Result, fault::io};
 use serde_json::Value;
 use std::{
     fs::OpenOptions,

@@ -2,14 +2,12 @@
 
 use crate::{
     cli::UndoArgs,
-    error::Result,
     output::{self, Format, columns, count_of},
 };
-use holdfast_core::{SourceRef, escape};
-use holdfast_dump::undo::{Item, Outcome};
-use holdfast_restore::{
-    events::EventId,
-    undo::order::{Extent, Report},
+use holdfast_core::{Result, SourceRef, escape};
+use holdfast_job::{
+    event::EventId,
+    undo::{Extent, Item, Outcome, Report},
 };
 use serde::Serialize;
 

@@ -4,8 +4,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use holdfast_core::ErrorKind;
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault};
 use minijinja::{Value, context, value::Serde};
 use serde::Serialize;
 use std::sync::Arc;
@@ -17,8 +16,9 @@ pub(in crate::console) type Reply = Result<Response, Failure>;
 #[derive(Clone)]
 pub(in crate::console) struct Failure(Arc<Fault>);
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
+impl<E: Into<Fault>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        let fault = error.into();
         Self(Arc::new(fault))
     }
 }

@@ -6,10 +6,7 @@ use super::{
     page::{Console, Mode, Page, RELOAD_COOKIE, Theme, Visitor},
     session::{COOKIE, Session, matches_secret},
 };
-use crate::{
-    console::view::zone,
-    error::{fault, invalid, not_found},
-};
+use crate::console::view::zone;
 use axum::{
     Router,
     body::{Body, to_bytes},
@@ -17,7 +14,11 @@ use axum::{
     http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header, uri::Authority},
     response::{IntoResponse as _, Redirect, Response},
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message, report};
+use holdfast_core::{
+    ErrorKind, Fault, SnapshotId, SourceRef,
+    fault::{invalid, not_found},
+    message, report,
+};
 use minijinja::context;
 use serde::Deserialize;
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -128,7 +129,7 @@ async fn admit(
     Ok(match tokio::time::timeout(RESPONSE_TIMEOUT, routed).await {
         Ok(response) => render_errors(&page, response?).await,
         Err(_) => page.failure(
-            &fault(ErrorKind::Timeout, "The request did not finish in time.")
+            &Fault::new(ErrorKind::Timeout, "The request did not finish in time.")
                 .with_hint("An action that you submitted may still take effect. Check the jobs before you repeat it.")
                 .into(),
         ),
@@ -165,7 +166,7 @@ struct Subject {
 /// to run instead.
 fn explain(page: &Page, decision: Decision, uri: &Uri) -> Reply {
     if decision == Decision::NeedsOperator {
-        let refusal = fault(ErrorKind::Denied, "Only an operator can start or cancel a job.");
+        let refusal = Fault::new(ErrorKind::Denied, "Only an operator can start or cancel a job.");
         return Err(refusal
             .with_hint("Ask an administrator to add you to an operator group, and sign in again.")
             .into());
@@ -223,7 +224,7 @@ async fn check_form(csrf: &str, request: Request) -> Result<Request, Failure> {
     let (head, body) = request.into_parts();
     let form = to_bytes(body, FORM_MAX)
         .await
-        .map_err(|_| fault(ErrorKind::TooLarge, "The form is too large or incomplete."))?;
+        .map_err(|_| Fault::new(ErrorKind::TooLarge, "The form is too large or incomplete."))?;
     let offered = form
         .split(|byte| *byte == b'&')
         .find_map(|field| field.strip_prefix(b"csrf="));
@@ -273,11 +274,11 @@ fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'
 }
 
 fn denied(message: &str) -> Failure {
-    fault(ErrorKind::Denied, message).into()
+    Fault::new(ErrorKind::Denied, message).into()
 }
 
 fn signed_out(message: &str) -> Failure {
-    fault(ErrorKind::Unauthenticated, message)
+    Fault::new(ErrorKind::Unauthenticated, message)
         .with_hint("Open the newest link that holdfastctl console printed in your terminal.")
         .into()
 }

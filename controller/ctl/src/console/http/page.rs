@@ -9,14 +9,13 @@ use super::{
 use crate::{
     cluster::Cluster,
     console::view::{command, format, templates::Templates, zone},
-    error::{Result, internal},
 };
 use axum::{
     extract::FromRequestParts,
     http::{HeaderValue, header, request::Parts},
     response::{Html, IntoResponse as _, Redirect, Response},
 };
-use holdfast_net::Fault;
+use holdfast_core::{Fault, Result, fault::internal};
 use minijinja::{Value, context};
 use std::sync::Arc;
 

@@ -1,8 +1,11 @@
 //! Accepts HTTP/1.1 connections, with limits on their number and on the size and duration of a request's head.
 
 use super::{guard, page::Console};
-use crate::error::{Result, conflict, io};
 use axum::{Router, body::Body};
+use holdfast_core::{
+    Result,
+    fault::{conflict, io},
+};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::{

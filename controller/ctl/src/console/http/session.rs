@@ -4,7 +4,7 @@
 //! for `/`. The pages therefore live below a random base path, and the cookie is limited to that path. A request needs
 //! both: an address copied from the browser is useless without the cookie.
 
-use crate::error::{Result, internal};
+use holdfast_core::{Result, fault::internal};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 

@@ -7,10 +7,12 @@ use super::{access::Person, page::Visitor, session::random_secret};
 use crate::{
     cli::{PublicUrl, SharedArgs},
     cluster::{Cluster, Control},
-    error::{Result, conflict, denied, fault, invalid, unsupported},
 };
 use axum::http::{HeaderMap, HeaderName, header};
-use holdfast_core::ErrorKind;
+use holdfast_core::{
+    ErrorKind, Fault, Result,
+    fault::{conflict, denied, invalid, unsupported},
+};
 use holdfast_proto::{PERSON_NAME_MAX, is_person_name, v1};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use std::path::PathBuf;
@@ -75,7 +77,7 @@ impl Shared {
                 "The proxy must send one name of at most {PERSON_NAME_MAX} characters in the header {}.",
                 self.user_header
             );
-            fault(
+            Fault::new(
                 ErrorKind::Unauthenticated,
                 "The request does not identify a person.",
             )

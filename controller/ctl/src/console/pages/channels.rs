@@ -8,14 +8,13 @@ use crate::{
         http::{failure::Reply, page::Page},
         view::command::CommandLine,
     },
-    error::{Result, lift_display},
 };
 use axum::{
     Form, Router,
     extract::Query,
     routing::{get, post},
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault::invalid};
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
 use std::mem::take;
@@ -92,7 +91,7 @@ async fn add(page: Page, Form(mut fields): Form<Fields>) -> Reply {
 }
 
 async fn store(cluster: &Cluster, fields: &Fields, url: &str, secret: &str) -> Result<Value> {
-    let name: Name = fields.name.trim().parse().map_err(lift_display)?;
+    let name: Name = fields.name.trim().parse().map_err(invalid)?;
     let mut command = CommandLine::new("notify add", &[name.as_str()]);
     match fields.method.as_str() {
         "email" => {

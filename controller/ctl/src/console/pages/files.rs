@@ -4,13 +4,10 @@ mod download;
 pub(super) mod location;
 mod search;
 
-use crate::{
-    console::http::{failure::Reply, page::Page},
-    error::lift,
-};
+use crate::console::http::{failure::Reply, page::Page};
 use axum::{Router, extract::Query, http::StatusCode, routing::get};
 use holdfast_client::data::Opener;
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault};
 use holdfast_restore::{DirPage, shown};
 use location::{Location, encode_path, entry_view};
 use minijinja::{Value, context};
@@ -38,7 +35,11 @@ async fn browse(page: Page, Query(location): Query<Location>) -> Reply {
     };
     let (scope, number) = (location::scope(&row), location.page_number());
     let offset = u64::from(number - 1) * PAGE_LEN as u64;
-    let listing = match snapshot.list_page(&path, offset, PAGE_LEN).await.map_err(lift) {
+    let listing = match snapshot
+        .list_page(&path, offset, PAGE_LEN)
+        .await
+        .map_err(Fault::from)
+    {
         Ok(listing) => Some(listing),
         // Render the page without a listing, so that the user can choose another snapshot in its selector.
         Err(fault) if fault.kind == ErrorKind::NotFound => None,

@@ -11,10 +11,9 @@ use crate::{
         },
         view::{command::CommandLine, paging::Paged},
     },
-    error::{Result, lift_display},
 };
 use axum::{Form, extract::Query};
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault::invalid};
 use holdfast_net::client::are_loopback;
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
@@ -66,7 +65,7 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
 }
 
 pub(super) async fn show_recovery(page: Page, Query(fields): Query<Fields>) -> Reply {
-    let name: Name = fields.name.parse().map_err(lift_display)?;
+    let name: Name = fields.name.parse().map_err(invalid)?;
     let (cluster, command) = (
         page.cluster().for_request(),
         CommandLine::new("host recover", &[name.as_str()]),
@@ -100,7 +99,7 @@ fn form(cluster: &Cluster, fields: &Fields) -> Value {
 }
 
 async fn issue(cluster: &Cluster, fields: &Fields) -> Result<Value> {
-    let name: Name = fields.name.trim().parse().map_err(lift_display)?;
+    let name: Name = fields.name.trim().parse().map_err(invalid)?;
     let mut command = CommandLine::new("token create", &[name.as_str()]);
     command.flag("allow-protect", !fields.allow_protect.is_empty());
     command.option("ttl", fields.ttl.trim());

@@ -7,9 +7,9 @@ use crate::{
         failure::{Reply, section},
         page::Page,
     },
-    error::Result,
     rows::TaskRow,
 };
+use holdfast_core::Result;
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 

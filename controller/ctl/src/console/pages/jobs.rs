@@ -6,12 +6,15 @@ use crate::{
         http::{failure::Reply, page::Page},
         view::{format, paging::Paged, query},
     },
-    error::{Result, denied, unavailable},
     rows::JobRow,
 };
 use axum::{Form, extract::Query};
 use futures::future::join_all;
-use holdfast_core::JobId;
+use holdfast_core::{
+    JobId, Result,
+    fault::{denied, unavailable},
+};
+use holdfast_net::status::from_status;
 use holdfast_proto::{job_state, v1};
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
@@ -164,8 +167,13 @@ async fn fetch_job_view(cluster: &Cluster, id: JobId) -> Result<JobView> {
     let request = v1::WatchJobRequest {
         job: bytes_of(id.as_bytes()),
     };
-    let mut stream = cluster.control().watch_job(request).await?.into_inner();
-    let update = stream.message().await?.unwrap_or_default();
+    let mut stream = cluster
+        .control()
+        .watch_job(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    let update = stream.message().await.map_err(from_status)?.unwrap_or_default();
     let job = update
         .job
         .ok_or_else(|| unavailable(format!("the controller sent no state for job {id}")))?;

@@ -6,11 +6,13 @@ use crate::{
         page::Page,
     },
     drills,
-    error::{lift_display, not_found},
     recovery::{self, RunReport},
 };
 use axum::extract::Query;
-use holdfast_core::Name;
+use holdfast_core::{
+    Name,
+    fault::{invalid, not_found},
+};
 use holdfast_recovery::{RecoveryPlan, RunId};
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -65,7 +67,7 @@ pub(super) async fn show(page: Page, Query(PlanQuery { name, paused }): Query<Pl
     );
     let plan = plans?.into_iter().find(|plan| plan.name == name);
     let plan = plan.ok_or_else(|| not_found(format!("recovery plan {name} does not exist")))?;
-    let document = RecoveryPlan::deserialize(&plan.document).map_err(lift_display)?;
+    let document = RecoveryPlan::deserialize(&plan.document).map_err(invalid)?;
     let steps = document.tasks().into_iter().map(|task| {
         context! {
             description => task.operation.describe(),

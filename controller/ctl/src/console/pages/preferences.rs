@@ -1,16 +1,14 @@
 //! A browser's choice of theme, time zone and automatic reloads.
 
-use crate::{
-    console::{
-        http::{
-            failure::Reply,
-            page::{Page, RELOAD_COOKIE, Theme},
-        },
-        view::zone,
+use crate::console::{
+    http::{
+        failure::Reply,
+        page::{Page, RELOAD_COOKIE, Theme},
     },
-    error::invalid,
+    view::zone,
 };
 use axum::{Form, extract::Query, http::header, response::IntoResponse as _};
+use holdfast_core::fault::invalid;
 use minijinja::{Value, context};
 use serde::Deserialize;
 

@@ -26,7 +26,7 @@ use axum::{
 };
 use drafts::Drafts;
 use form::Input;
-use holdfast_net::Fault;
+use holdfast_core::Fault;
 use minijinja::{Value, context, value::Serde};
 use objects::Kind;
 use std::sync::Arc;

@@ -19,12 +19,11 @@ use crate::{
             timeline::{self, Archive, Timeline},
         },
     },
-    error::{Result, not_found},
     rows::{PolicyRow, RetentionRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
 };
 use axum::{Form, extract::Query};
 use holdfast_client::latest::Purpose;
-use holdfast_core::{SourceRef, format_size};
+use holdfast_core::{Result, SourceRef, fault::not_found, format_size};
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;

@@ -13,15 +13,14 @@ use crate::{
         http::{failure::Reply, page::Page},
         view::{command::CommandLine, events},
     },
-    error::{Result, invalid, lift_display},
 };
 use axum::{
     Form, Router,
     extract::{Path, Query, State},
     routing::{get, post},
 };
-use holdfast_core::SourceRef;
-use holdfast_restore::events::EventId;
+use holdfast_core::{Result, SourceRef, fault::invalid};
+use holdfast_job::event::EventId;
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -57,7 +56,7 @@ impl Fields {
             .event
             .parse()
             .map_err(|_| invalid("the event's ID is not valid"));
-        Ok((self.source.parse().map_err(lift_display)?, event?))
+        Ok((self.source.parse().map_err(invalid)?, event?))
     }
 
     fn command(&self) -> Result<CommandLine> {

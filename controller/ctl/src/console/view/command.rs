@@ -1,11 +1,7 @@
 //! The `holdfastctl` command that is equivalent to a form. It is both shown and parsed, so the form follows its rules.
 
-use crate::{
-    cluster::Cluster,
-    context,
-    error::{Result, invalid},
-};
-use holdfast_core::shell;
+use crate::{cluster::Cluster, context};
+use holdfast_core::{Result, fault::invalid, shell};
 use holdfast_restore::shown;
 use std::{
     ffi::{OsStr, OsString},

@@ -1,13 +1,10 @@
 //! Searches a source for likely accidents, for its page, and remembers them for the restore and undo pages.
 
 use super::format;
-use crate::{
-    cluster::Cluster,
-    commands::events::EventRow,
-    error::{Result, internal},
-};
-use holdfast_core::{SourceRef, UnixMillis};
-use holdfast_restore::events::{EventId, Query};
+use crate::{cluster::Cluster, commands::events::EventRow};
+use holdfast_core::{Result, SourceRef, UnixMillis, fault::internal};
+use holdfast_job::event::EventId;
+use holdfast_restore::events::Query;
 use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use serde::Serialize;

@@ -2,10 +2,9 @@
 
 use crate::{
     cluster::{Cluster, Control},
-    error::Result,
     rows::JobRow,
 };
-use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_core::{Result, SourceRef, UnixMillis};
 use holdfast_proto::v1;
 
 /// The newest jobs, newest first.

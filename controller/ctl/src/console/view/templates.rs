@@ -1,8 +1,7 @@
 //! The embedded templates and stylesheet. Every value is HTML-escaped; no template uses the `safe` filter.
 
 use super::format;
-use crate::error::{Result, internal};
-use holdfast_net::Fault;
+use holdfast_core::{Fault, Result, fault::internal};
 use minijinja::{AutoEscape, Environment, Value, escape_formatter};
 
 macro_rules! embedded {

@@ -7,11 +7,8 @@ use super::{
     chart::{Axis, Tick},
     events::Item,
 };
-use crate::{
-    error::{Result, lift_display},
-    rows::{JournalFileRow, SnapshotRow},
-};
-use holdfast_core::{SnapshotId, UnixMillis};
+use crate::rows::{JournalFileRow, SnapshotRow};
+use holdfast_core::{Result, SnapshotId, UnixMillis, fault::invalid};
 use holdfast_driver_postgres::restore::contents;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -149,7 +146,7 @@ impl Timeline {
 pub(in crate::console) fn archived_periods(files: &[JournalFileRow]) -> Result<Vec<Period>> {
     let names = files.iter().map(|file| (file.name.as_str(), file.bytes));
     // Pass no list of deleted segments, so that segments deleted by retention interrupt a period like any other gap.
-    let timelines = contents(names, std::iter::empty()).map_err(lift_display)?;
+    let timelines = contents(names, std::iter::empty()).map_err(invalid)?;
     // The segment names at which a period must end: the first of each PostgreSQL timeline and of each gap.
     let mut breaks = BTreeSet::new();
     for timeline in timelines {

@@ -1,10 +1,7 @@
 //! The time zone in which a browser's pages show times and read entered ones.
 
-use crate::{
-    address::parse_time,
-    error::{Result, invalid},
-};
-use holdfast_core::{UnixMillis, timestamp};
+use crate::address::parse_time;
+use holdfast_core::{Result, UnixMillis, fault::invalid, timestamp};
 use jiff::{civil::DateTime, tz::TimeZone};
 
 pub(in crate::console) const COOKIE: &str = "holdfast_zone";

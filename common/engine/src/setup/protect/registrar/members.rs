@@ -1,8 +1,8 @@
 //! The calls for a source that this host shares with the other nodes of a replicated cluster.
 
 use super::Registrar;
-use crate::{cluster_sources, error::Result};
-use holdfast_core::{Name, SourceRef};
+use crate::cluster_sources;
+use holdfast_core::{Name, Result, SourceRef};
 use holdfast_net::retry::across_failover;
 use holdfast_proto::v1;
 

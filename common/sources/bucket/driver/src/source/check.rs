@@ -1,8 +1,7 @@
 //! Checks a bucket source: lists all its objects as a backup does, and starts to download a sample of them.
 
 use super::session::Session;
-use holdfast_core::count_of;
-use holdfast_engine::error::Result;
+use holdfast_core::{Result, count_of};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_store::objects::ObjectError;
 

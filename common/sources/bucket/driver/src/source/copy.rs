@@ -6,11 +6,8 @@ use super::{
     session::{ObjectReader, Pending, Session},
 };
 use crate::restore::{ROOT, Record};
-use holdfast_core::{ErrorKind, count_of};
-use holdfast_engine::{
-    engine::{FileHeader, PreviousTree, SortedTree, Stats, StreamWriter, record_problem},
-    error::Result,
-};
+use holdfast_core::{ErrorKind, Result, count_of};
+use holdfast_engine::engine::{FileHeader, PreviousTree, SortedTree, Stats, StreamWriter, record_problem};
 use holdfast_proto::v1::Problem;
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::objects::{Download, ObjectError, RANGE_LEN};

@@ -9,8 +9,7 @@ use crate::restore::wait;
 use bytes::{Buf as _, Bytes};
 use futures::{FutureExt as _, future::RemoteHandle};
 use holdfast_bucket_spec::Settings;
-use holdfast_core::ErrorKind;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_store::objects::{Download, ListedObject, ObjectBucket, ObjectError, ObjectInfo, RANGE_LEN};
 use std::{
     collections::VecDeque,
@@ -75,8 +74,8 @@ impl Session {
         Ok(inventory)
     }
 
-    pub fn sort_error(&self, error: io::Error) -> AgentError {
-        AgentError::io("sort the bucket's listing in", &self.state_dir)(error)
+    pub fn sort_error(&self, error: io::Error) -> Fault {
+        fault::io_at("sort the bucket's listing in", &self.state_dir)(error)
     }
 
     pub fn start_download(&self, object: &ListedObject) -> Pending<Download> {

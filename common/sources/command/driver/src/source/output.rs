@@ -1,8 +1,8 @@
 //! Reads the output of a backup command, and reports end of file only if the output is complete.
 
-use holdfast_core::{ErrorKind, Size, format_size};
+use holdfast_core::{ErrorKind, Fault, Size, format_size};
 use holdfast_engine::config::commands::{CommandConfig, LAST_LINE_MAX};
-use holdfast_restore::command::{CommandError, Process};
+use holdfast_restore::command::Process;
 use std::io::{self, Read};
 
 pub(super) struct Output<'c> {
@@ -12,7 +12,7 @@ pub(super) struct Output<'c> {
     /// The last bytes of the output, which are compared with the `last_line` setting.
     last_bytes: Vec<u8>,
     /// The command's error behind the last read error, which `io::Error` carries only as text.
-    pub failure: Option<CommandError>,
+    pub failure: Option<Fault>,
 }
 
 impl<'c> Output<'c> {
@@ -26,7 +26,7 @@ impl<'c> Output<'c> {
         }
     }
 
-    fn read_checked(&mut self, buffer: &mut [u8]) -> Result<usize, CommandError> {
+    fn read_checked(&mut self, buffer: &mut [u8]) -> Result<usize, Fault> {
         let len = self.process.read(buffer)?;
         self.len += len as u64;
         if let Some(Size(max)) = self.config.max_size.filter(|Size(max)| self.len > *max) {

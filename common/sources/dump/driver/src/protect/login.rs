@@ -2,13 +2,10 @@
 
 use super::saved::Remote;
 use crate::restore::bin_dirs;
-use holdfast_core::{ErrorKind, HasKind as _, report};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault, report};
+use holdfast_driver_postgres::config::ClusterConfig;
 use holdfast_dump::{Client, Server, ServerConfig};
-use holdfast_engine::{
-    config::postgres::ClusterConfig,
-    error::{AgentError, Result},
-    setup::protect::{denied, record::read_password},
-};
+use holdfast_engine::setup::protect::{denied, record::read_password};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
     termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr},
@@ -39,13 +36,13 @@ impl Login {
         let password = match file {
             Some(file) => read_password(file)?,
             None if may_ask && stdin().is_terminal() => {
-                ask().map_err(AgentError::io("read", Path::new("/dev/stdin")))?
+                ask().map_err(fault::io_at("read", Path::new("/dev/stdin")))?
             }
             None => Zeroizing::default(),
         };
         let password = Some(password).filter(|password| !password.is_empty());
         let file = password.as_ref().map(|password| in_memory(password)).transpose();
-        let file = file.map_err(AgentError::internal)?;
+        let file = file.map_err(fault::internal)?;
         let path = file
             .as_ref()
             .map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())));

@@ -5,7 +5,7 @@ use super::{
     saved::{Method, Remote, Scope, Source},
 };
 use crate::source::{DumpHost, TEMPORARY_PREFIXES, try_slot};
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef};
 use holdfast_driver_postgres::source::{hosts::Hosts, max_replay, remote};
 use holdfast_dump::{
     Client, Server, Settings, Tls,
@@ -15,7 +15,6 @@ use holdfast_dump::{
 };
 use holdfast_engine::{
     blocking::blocking,
-    error::Result,
     setup::protect::{conflict, refusal},
 };
 use std::{collections::BTreeMap, fmt};
@@ -134,12 +133,12 @@ pub(super) async fn choose(
         {
             Ok(host) => login.at(&host.server.config().connection),
             Err(other) => {
-                let error = if other.kind() == ErrorKind::Unsupported {
+                let error = if other.kind == ErrorKind::Unsupported {
                     error
                 } else {
                     other
                 };
-                return Err(refusal(error.kind(), error.to_string(), CHECK_LOGIN));
+                return Err(refusal(error.kind, error.to_string(), CHECK_LOGIN));
             }
         },
     };
@@ -181,7 +180,7 @@ async fn choose_for_primary(
     if may_be_physical {
         obstacles = match physical_obstacles(remote, login, physical).await {
             Err(error) if was_physical || remote.method.is_some() => {
-                return Err(refusal(error.kind(), error.to_string(), CHECK_LOGIN));
+                return Err(refusal(error.kind, error.to_string(), CHECK_LOGIN));
             }
             found => found.unwrap_or_else(|error| vec![Obstacle::CheckFailed(error.to_string())]),
         };
@@ -202,10 +201,10 @@ async fn choose_for_primary(
     }
     let (remote, login, earlier) = (remote.clone(), login.clone(), earlier.to_vec());
     blocking(move || {
-        let client = login.client().map_err(|error| match error.kind() {
+        let client = login.client().map_err(|error| match error.kind {
             // Physical replication needs no client programs.
             ErrorKind::Unsupported if may_be_physical => refusal(
-                error.kind(),
+                error.kind,
                 format!("{error}\n{}", no_physical.describe(Style::Note)),
                 "correct either, and repeat the command",
             ),

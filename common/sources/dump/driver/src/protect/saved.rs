@@ -2,13 +2,9 @@
 
 use crate::KIND;
 use clap::{Args, ValueEnum};
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault};
 use holdfast_dump::{Server, ServerConfig};
-use holdfast_engine::{
-    config::drop_in::path_text,
-    error::{AgentError, Result},
-    setup::protect::record::Record,
-};
+use holdfast_engine::{config::drop_in::path_text, setup::protect::record::Record};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use toml::Table;
@@ -94,7 +90,7 @@ impl Remote {
             &mut this.bin_dir,
         ];
         for path in paths.into_iter().flatten() {
-            *path = std::path::absolute(&*path).map_err(AgentError::io("resolve", path))?;
+            *path = std::path::absolute(&*path).map_err(fault::io_at("resolve", path))?;
         }
         Ok(this)
     }
@@ -180,7 +176,7 @@ impl Saved {
     /// Returns `None` for the record of a local server.
     pub fn of(record: &Record) -> Result<Option<Self>> {
         let saved = record.remote.clone().map(serde_json::from_value).transpose();
-        saved.map_err(|error| AgentError::Invalid(format!("the record of {}: {error}", record.name)))
+        saved.map_err(|error| fault::invalid(format!("the record of {}: {error}", record.name)))
     }
 
     /// Whether a record is that of a server at one of `addresses`.
@@ -191,7 +187,7 @@ impl Saved {
     }
 
     pub fn store_in(&self, record: &mut Record) -> Result<()> {
-        record.remote = Some(serde_json::to_value(self).map_err(AgentError::invalid)?);
+        record.remote = Some(serde_json::to_value(self).map_err(fault::invalid)?);
         Ok(())
     }
 }
@@ -210,7 +206,7 @@ pub(super) fn derived_name(text: &str) -> Result<Name> {
         let hash = blake3::hash(text.as_bytes()).to_hex();
         format!("{stem}-{}", &hash[..HASH_LEN])
             .parse()
-            .map_err(AgentError::invalid)
+            .map_err(fault::invalid)
     })
 }
 

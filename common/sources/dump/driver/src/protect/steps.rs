@@ -10,13 +10,12 @@ use super::{
     undo,
 };
 use crate::KIND;
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{ErrorKind, Name, Result};
 use holdfast_driver_postgres::source::max_replay;
 use holdfast_dump::{Content, Settings};
 use holdfast_engine::{
     blocking::blocking,
     config::drop_in::{Update, protect_command},
-    error::Result,
     setup::protect::{
         conflict, host::Host, plan::Plan, record::Record, refusal, registrar::SourceData, selector, source,
     },
@@ -303,8 +302,14 @@ async fn retire<'a>(
     plan.step(
         format!("Remove the withdrawn sources from {}", file.display()),
         async move {
-            Update::replace(&host.options.config, &file, &sections, Table::new())?
-                .map_or(Ok(()), |update| update.write())
+            Update::replace(
+                &host.options.config,
+                host.config.sections.tables,
+                &file,
+                &sections,
+                Table::new(),
+            )?
+            .map_or(Ok(()), |update| update.write())
         },
     );
     host.reload(plan);

@@ -5,12 +5,9 @@ use super::{
     saved::{Saved, Scope},
 };
 use crate::source::{self, DumpHost};
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef, fault};
 use holdfast_driver_postgres::source::hosts::{Hosts, Records};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{host::LocalHost, plan::Plan, record::Record, refusal, withdrawal},
-};
+use holdfast_engine::setup::protect::{host::LocalHost, plan::Plan, record::Record, refusal, withdrawal};
 use holdfast_net::retry::Backoff;
 use std::{path::Path, time::Duration};
 
@@ -23,8 +20,7 @@ pub(super) async fn plan<'a>(
     saved: Saved,
     given_password: Option<&Path>,
 ) -> Result<Plan<'a>> {
-    let agent =
-        (record.agent.as_ref()).ok_or_else(|| AgentError::invalid("the record lacks the agent's name"))?;
+    let agent = (record.agent.as_ref()).ok_or_else(|| fault::invalid("the record lacks the agent's name"))?;
     let names = saved.sources.iter().map(|source| source.name.clone());
     let others = Vec::from_iter(names.filter(|name| *name != record.name));
     let mut plan = withdrawal::plan_with(host, record, &others).await?;
@@ -85,8 +81,8 @@ pub(super) fn drop_slot(plan: &mut Plan<'_>, login: &Login, scope: &Scope, sourc
                         .await
                 };
                 match result {
-                    Err(error) if error.kind() == ErrorKind::Conflict && backoff.pause().await => {}
-                    result => return result.map_err(|error| refusal(error.kind(), error.to_string(), next)),
+                    Err(error) if error.kind == ErrorKind::Conflict && backoff.pause().await => {}
+                    result => return result.map_err(|error| refusal(error.kind, error.to_string(), next)),
                 }
             }
         },

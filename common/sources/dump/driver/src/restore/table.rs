@@ -8,6 +8,7 @@ use holdfast_dump::{
     Client, Content, DumpError,
     table::{self, Table},
 };
+use holdfast_job::event::split_database;
 use holdfast_restore::{
     RestoreError, Result,
     restorer::{Report, RestoreJob, Restorer},
@@ -195,7 +196,7 @@ fn local_names<'n>(names: &[&'n str], database: &str, target: &Client) -> Result
 
 /// Returns the table's name without its database, which must be the source database. Refuses an ambiguous name.
 fn local_name<'n>(name: &'n str, database: &str, target: &Client) -> Result<&'n str> {
-    let name = match table::split_database(name) {
+    let name = match split_database(name) {
         Some((named, table)) if named == database => table,
         Some((named, _)) => {
             return Err(DumpError::invalid(format!(

@@ -6,7 +6,7 @@ use super::{
     sequences::SequenceValues,
     slot::query,
 };
-use holdfast_core::{SnapshotId, SourceRef, StreamId, StreamPosition, UnixMillis};
+use holdfast_core::{Result, SnapshotId, SourceRef, StreamId, StreamPosition, UnixMillis, fault};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::{
     DumpError, Server, Settings,
@@ -17,10 +17,7 @@ use holdfast_dump::{
         schema::Schema,
     },
 };
-use holdfast_engine::{
-    error::{AgentError, Result},
-    state::State,
-};
+use holdfast_engine::state::State;
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
@@ -161,14 +158,14 @@ impl Exporter {
         } = candidate;
         let locked = candidate
             .locked
-            .ok_or_else(|| AgentError::internal("the dump has no archive"))??;
+            .ok_or_else(|| fault::internal("the dump has no archive"))??;
         let has_same_schema = [&snapshot.fingerprint, &locked.schema.fingerprint] == [&base.fingerprint; 2];
         let base = match (has_same_schema, locked.new_files.is_empty()) {
             (true, true) => Ok(StoredBase::new(base, snapshot.cut, system_id)),
             (true, false) => Err("a table was truncated or rewritten as the dump began".into()),
             (false, true) => Err("the schema changed as the dump began".into()),
             (false, false) => {
-                return Err(AgentError::unavailable(
+                return Err(fault::unavailable(
                     "a table was altered as the dump began, so the dump may lack its rows; run the backup again",
                 ));
             }
@@ -217,7 +214,7 @@ impl Exporter {
             match tokio::time::timeout(SCHEMA_INTERVAL, self.range_of(server, &schema)).await {
                 Ok(Some(range)) => break (schema, range),
                 Err(_) if started.elapsed() < WAIT_MAX => {}
-                _ => return Err(AgentError::unavailable("the stream is not being stored")),
+                _ => return Err(fault::unavailable("the stream is not being stored")),
             }
         };
         let row_estimates = query(&mut session, ROW_ESTIMATES_QUERY).await?;

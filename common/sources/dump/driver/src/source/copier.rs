@@ -2,6 +2,7 @@
 
 use super::export::Export;
 use crate::restore::bin_dirs;
+use holdfast_core::{Result, fault};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::{
     Client, DumpError, Server, Settings,
@@ -13,7 +14,6 @@ use holdfast_dump::{
         tracker::RECORD_LEN,
     },
 };
-use holdfast_engine::error::{AgentError, Result};
 use std::{
     io::{BufRead as _, BufReader, Read},
     sync::{
@@ -99,7 +99,7 @@ impl Task {
             DumpError::unavailable("the schema changed again, or a table was truncated, as the copy began")
         };
         if snapshot.server != self.identity {
-            return Err(AgentError::unavailable(
+            return Err(fault::unavailable(
                 "the address leads to another server than the stream's",
             ));
         } else if !is_current(&snapshot.fingerprint) {

@@ -1,6 +1,7 @@
 //! Exports a snapshot whose position in the stream is known, for a base or a copy.
 
 use super::{sequences::SequenceValues, slot::query};
+use holdfast_core::Result;
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::{
     Settings,
@@ -9,7 +10,6 @@ use holdfast_dump::{
         schema::{FINGERPRINT_QUERY, Schema},
     },
 };
-use holdfast_engine::error::Result;
 use serde::Deserialize;
 
 /// Identifies a running server, also among those that were cloned from one another.

@@ -11,7 +11,7 @@ use super::{
     slot::{self, query},
 };
 use async_trait::async_trait;
-use holdfast_core::{JobId, StreamId, StreamPosition};
+use holdfast_core::{JobId, Result, StreamId, StreamPosition, fault};
 use holdfast_driver_postgres::source::{LogicalConnection, hosts::Hosts, slot_name};
 use holdfast_dump::{
     Server, Settings,
@@ -25,7 +25,6 @@ use holdfast_dump::{
     },
 };
 use holdfast_engine::{
-    error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{StreamWriter, WriterOptions, within},
     sources::Follower,
@@ -62,7 +61,7 @@ impl DumpFollower {
 
     async fn follow(&self, context: &FollowerContext) -> Result<()> {
         let (true, [database]) = (self.0.continuous, &self.0.databases[..]) else {
-            return Err(AgentError::invalid(
+            return Err(fault::invalid(
                 "the source's settings name no database to stream; apply the source again",
             ));
         };
@@ -434,15 +433,13 @@ impl Run<'_> {
             }
             tokio::time::sleep(RELEASE_POLLS.0).await;
         }
-        Err(AgentError::conflict(slot::IN_USE))
+        Err(fault::conflict(slot::IN_USE))
     }
 
     async fn drop_slot(&self, sql: &mut LogicalConnection) -> Result<()> {
         self.released_state(sql).await?;
         let dropped: Option<bool> = query(sql, &slot::drop_query(&self.context.source)).await?;
-        dropped
-            .map(drop)
-            .ok_or_else(|| AgentError::conflict(slot::IN_USE))
+        dropped.map(drop).ok_or_else(|| fault::conflict(slot::IN_USE))
     }
 }
 

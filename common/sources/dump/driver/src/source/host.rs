@@ -3,13 +3,13 @@
 use super::slot;
 use crate::restore::bin_dirs;
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef};
 use holdfast_driver_postgres::source::{
     Finding,
     hosts::{Host, Hosts},
 };
 use holdfast_dump::{Client, Server, changes::readiness, hosts::HostState};
-use holdfast_engine::{blocking::blocking, error::Result};
+use holdfast_engine::blocking::blocking;
 use std::{path::Path, sync::Arc};
 
 /// One host of a source of dumps.

@@ -3,6 +3,7 @@
 //! It has its own connection and never waits for the journal, so the slot stays bounded while the journal is blocked.
 
 use super::{DumpHost, bases::Bases, slot::query};
+use holdfast_core::{Result, fault};
 use holdfast_driver_postgres::source::{LogicalConnection, hosts::Hosts, slot_name};
 use holdfast_dump::{
     Settings,
@@ -13,10 +14,7 @@ use holdfast_dump::{
         tracker::{Marker, Probe},
     },
 };
-use holdfast_engine::{
-    error::{AgentError, Result},
-    follow::FollowerContext,
-};
+use holdfast_engine::follow::FollowerContext;
 use std::{
     collections::VecDeque,
     sync::Arc,
@@ -61,7 +59,7 @@ pub(super) fn marker_interval() -> Duration {
 /// Fails if the server cannot be streamed, or must not be.
 pub(super) fn check_obstacles(state: &ServerState) -> Result<()> {
     state.obstacles(None).first().map_or(Ok(()), |obstacle| {
-        Err(AgentError::conflict(format!(
+        Err(fault::conflict(format!(
             "{}; {}",
             obstacle.description, obstacle.remedy
         )))

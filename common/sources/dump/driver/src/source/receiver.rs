@@ -9,7 +9,7 @@ use super::{
     prober::{Probes, marker_interval},
     saved,
 };
-use holdfast_core::{ErrorKind, HasKind as _, StreamPosition};
+use holdfast_core::{ErrorKind, HasKind as _, Result, StreamPosition, fault};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::changes::{
     backlog::Backlog,
@@ -18,7 +18,6 @@ use holdfast_dump::changes::{
     tracker::{Marker, RECORD_LEN, Tracker},
 };
 use holdfast_engine::{
-    error::{AgentError, Result},
     follow::{FollowerContext, Gap},
     journal::StreamWriter,
 };
@@ -37,7 +36,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 const COPY_PATIENCE_MS: u64 = 60_000;
 
 pub(super) fn encode(position: &Position) -> Result<Vec<u8>> {
-    serde_json::to_vec(position).map_err(AgentError::internal)
+    serde_json::to_vec(position).map_err(fault::internal)
 }
 
 pub(super) struct Receiver<'r> {
@@ -90,7 +89,7 @@ impl Receiver<'_> {
                     Ok(Some(output)) => output,
                     Ok(None) => break,
                     // Such an error would recur on every connection, as for a row of more than 1 GB as text.
-                    Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Corrupt) => {
+                    Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt) => {
                         return Ok(End::Undecodable(error.to_string()));
                     }
                     Err(error) => return Err(error),
@@ -149,7 +148,7 @@ impl Receiver<'_> {
     async fn pass(&mut self, marker: Marker, tick: &mut Interval) -> Result<std::result::Result<(), End>> {
         while self.probes.borrow_and_update().finished < marker.number {
             tokio::select! {
-                changed = self.probes.changed() => changed.map_err(AgentError::internal)?,
+                changed = self.probes.changed() => changed.map_err(fault::internal)?,
                 _ = tick.tick() => self.confirm().await?,
             }
         }

@@ -3,12 +3,9 @@
 //! Each version has a *generation*. It is saved before the record whose cursor names it, and is removed when a later
 //! one is durable in the journal.
 
-use holdfast_core::UnixMillis;
+use holdfast_core::{Result, UnixMillis, fault};
 use holdfast_dump::changes::{backlog::Backlog, resume::Position, schema::Schema};
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-};
+use holdfast_engine::blocking::blocking;
 use holdfast_net::durable;
 use std::{
     fs,
@@ -62,7 +59,7 @@ pub(super) async fn save(
     let path = path(dir, position.range.began_at, position.generation);
     let (schema, backlog) = (Arc::clone(schema), backlog.clone());
     blocking(move || {
-        let json = serde_json::to_vec(&(&*schema, backlog)).map_err(AgentError::internal)?;
+        let json = serde_json::to_vec(&(&*schema, backlog)).map_err(fault::internal)?;
         Ok(durable::write(&path, &json, durable::PRIVATE_FILE)?)
     })
     .await

@@ -2,9 +2,9 @@
 //! cannot supply their values for the time of that snapshot.
 
 use super::slot::query;
+use holdfast_core::Result;
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::changes::schema::{SEQUENCES_PER_QUERY, Schema};
-use holdfast_engine::error::Result;
 
 /// The values of sequences at one time.
 pub(super) struct SequenceValues {

@@ -1,9 +1,8 @@
 //! Creates and drops logical replication slots, and runs the queries of the follower's own connections.
 
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
 use holdfast_driver_postgres::source::{LogicalConnection, slot_name};
 use holdfast_dump::{Client, DumpError, Server};
-use holdfast_engine::error::{AgentError, Result};
 use serde::de::DeserializeOwned;
 
 /// How long the creation of a slot waits for each open transaction that has written. The server enforces it, so the
@@ -15,7 +14,7 @@ pub(super) const IN_USE: &str = "the replication slot is still in use by another
 pub(super) async fn query<T: DeserializeOwned>(connection: &mut LogicalConnection, sql: &str) -> Result<T> {
     let row = connection.row(sql).await?;
     serde_json::from_str(row.first().map_or("", String::as_str))
-        .map_err(|_| AgentError::unsupported("the server's answer is not understood"))
+        .map_err(|_| fault::unsupported("the server's answer is not understood"))
 }
 
 /// The server's system identifier and timeline.
@@ -35,14 +34,14 @@ pub(super) async fn create(
     let command =
         format!("CREATE_REPLICATION_SLOT {name} {lifetime} LOGICAL test_decoding NOEXPORT_SNAPSHOT");
     sender.row(&command).await.map_err(|error| {
-        let advice = match error.kind() {
+        let advice = match error.kind {
             ErrorKind::Conflict | ErrorKind::Timeout => {
                 "; it waits for open and prepared transactions that have written"
             }
             _ => "",
         };
-        AgentError::fault(
-            error.kind(),
+        Fault::new(
+            error.kind,
             format!("cannot create a replication slot: {error}{advice}"),
         )
     })
@@ -58,7 +57,7 @@ pub(crate) async fn try_slot(server: &Server, database: &str) -> Result<()> {
             .await
             .map(drop),
         // The server waits for open transactions only after it has accepted the role and loaded the plugin.
-        Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Timeout) => Ok(()),
+        Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::Timeout) => Ok(()),
         Err(error) => Err(error),
     };
     sender.close().await;

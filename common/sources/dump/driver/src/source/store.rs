@@ -1,15 +1,12 @@
 //! Passes the files of a dump to the backup engine, and measures the archives.
 
 use super::Archives;
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result};
 use holdfast_dump::{
     DumpError,
     backup::{Plan, Store, WriteParts},
 };
-use holdfast_engine::{
-    engine::{JoinedFile, StreamWriter},
-    error::{AgentError, Result},
-};
+use holdfast_engine::engine::{JoinedFile, StreamWriter};
 use holdfast_policy::items::Size;
 use std::{
     collections::BTreeMap,
@@ -50,7 +47,7 @@ struct EngineStore<'s, 'w> {
     /// The name of each database, by the path of its archive.
     names: BTreeMap<String, String>,
     archives: Archives,
-    engine_error: Option<AgentError>,
+    engine_error: Option<Fault>,
 }
 
 impl EngineStore<'_, '_> {

@@ -1,8 +1,7 @@
 //! Advises a restore where an undo is impossible.
 
-use holdfast_core::{ErrorKind, SourceRef, shell};
-use holdfast_net::Fault;
-use holdfast_restore::events::EventId;
+use holdfast_core::{ErrorKind, Fault, SourceRef, shell};
+use holdfast_job::event::EventId;
 
 /// Maximum number of bytes of a name that are kept in the name of its copy. PostgreSQL allows 63 in all.
 const COPY_STEM_MAX: usize = 56;

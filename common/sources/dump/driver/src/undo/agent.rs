@@ -3,12 +3,12 @@
 use super::{driver::prepare, target::connect};
 use crate::Driver;
 use async_trait::async_trait;
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault};
+use holdfast_driver_postgres::config::CLUSTERS;
 use holdfast_dump::{Server, ServerConfig};
 use holdfast_engine::{
     config::Config,
     driver::{AgentUndoer, UndoLogin},
-    error::{AgentError, Result},
 };
 use holdfast_postgres::quote;
 use holdfast_restore::undo::driver::{Prepared, Request};
@@ -20,7 +20,7 @@ use std::{
 #[async_trait]
 impl AgentUndoer for Driver {
     fn has_server(&self, config: &Config, section: &Name) -> bool {
-        config.postgres.contains_key(section)
+        CLUSTERS.of(config).contains_key(section)
     }
 
     fn try_login(&self, config: &Config, login: &UndoLogin) -> Result<()> {
@@ -28,7 +28,7 @@ impl AgentUndoer for Driver {
         if !connect(&server, Arc::default())?
             .query::<bool>("SELECT to_json(current_setting('is_superuser')::bool)")?
         {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "the role {} is not a superuser",
                 server.user
             )));
@@ -52,8 +52,8 @@ impl AgentUndoer for Driver {
 
 /// The PostgreSQL server. A local one is reached through its socket, where its own account needs no password.
 fn server(config: &Config, allowed: &UndoLogin) -> Result<Server> {
-    let section = config
-        .postgres
+    let section = CLUSTERS
+        .of(config)
         .get(&allowed.section)
         .ok_or_else(|| allowed.no_section())?;
     let mut settings = ServerConfig {

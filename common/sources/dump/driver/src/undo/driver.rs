@@ -3,16 +3,13 @@
 use super::{logical::has_undo_record, operation, setting::Setting};
 use crate::Driver;
 use async_trait::async_trait;
-use holdfast_core::StreamPosition;
+use holdfast_core::{Result, StreamPosition, fault::invalid};
 use holdfast_dump::{Server, ServerConfig};
-use holdfast_restore::{
-    events::EventId,
-    fault::{Result, invalid, lift},
-    undo::{
-        driver::{Destination, History, Prepared, Request, Undoer},
-        order::{Order, Report},
-    },
+use holdfast_job::{
+    event::EventId,
+    undo::{Order, Report},
 };
+use holdfast_restore::undo::driver::{Destination, History, Prepared, Request, Undoer};
 use std::{path::Path, time::Duration};
 
 /// How long the record of an undo may take to reach a logical stream, and the pause before each check.
@@ -38,7 +35,7 @@ impl Undoer for Driver {
             tls_ca_file: into.tls_ca_file,
             ..ServerConfig::default()
         });
-        prepare(request, server.map_err(lift)?, options).await
+        prepare(request, server?, options).await
     }
 }
 
@@ -102,7 +99,7 @@ async fn poll_record(history: &dyn History, event: StreamPosition) -> Result<()>
     loop {
         tokio::time::sleep(RECORD_POLL_INTERVAL).await;
         let (_, journal) = history.bases().await?;
-        if has_undo_record(&journal.streams(), event).await.map_err(lift)? {
+        if has_undo_record(&journal.streams(), event).await? {
             return Ok(());
         }
     }

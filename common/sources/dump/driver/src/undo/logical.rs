@@ -1,11 +1,9 @@
 //! Prepares the undo of an event in a logical stream. A scratch server replays the event's tables up to the event, and
 //! then repeats it.
 
-use super::{
-    Live, Undo, advice::Advice, search::lift, setting::Setting, target::connect, workspace::Workspace,
-};
+use super::{Live, Undo, advice::Advice, setting::Setting, target::connect, workspace::Workspace};
 use crate::restore::{self, Dump, DumpRestorer, base_of, bin_dirs, millis, read_stream};
-use holdfast_core::{ErrorKind, StreamPosition, exact_time};
+use holdfast_core::{ErrorKind, Fault, StreamPosition, exact_time};
 use holdfast_dump::{
     Client, DumpError, Server,
     changes::{
@@ -15,15 +13,17 @@ use holdfast_dump::{
     },
     undo::{Capture, Options},
 };
-use holdfast_net::Fault;
+use holdfast_job::{
+    event::EventId,
+    undo::{Extent, Order, Report},
+};
 use holdfast_postgres::Lsn;
 use holdfast_restore::{
     BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, StreamReader,
-    events::{EventId, Undos},
+    events::Undos,
     read::verify::CancelOnDrop,
     replay::{ReplayOptions, StreamReplay},
     restorer::RestoreJob,
-    undo::order::{Extent, Order, Report},
 };
 use std::{
     collections::BTreeMap,
@@ -92,7 +92,7 @@ pub(super) async fn prepare(
         let found = snapshot
             .reader()
             .blocking(move |opener| find(&mut job(owned, opener, PathBuf::new(), cancel), &streams, event));
-        if let Some((base, incident, database)) = found.await.map_err(lift)? {
+        if let Some((base, incident, database)) = found.await? {
             break (snapshot, base, incident, database);
         }
     };
@@ -164,7 +164,7 @@ pub(super) async fn prepare(
         Some(_) => vec![Undos::RETRY.into()],
         None => ids.iter().map(EventId::to_string).collect(),
     };
-    let undo = undo.map_err(|error| advice.add_to(lift(error)))?;
+    let undo = undo.map_err(|error| advice.add_to(Fault::from(error)))?;
     Ok((report, Some((undo, advice, markers))))
 }
 

@@ -4,22 +4,19 @@ use super::{
     Request, Target, Undo,
     advice::Advice,
     logical,
-    search::{self, Search, lift},
+    search::{self, Search},
     setting::Setting,
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault};
 use holdfast_driver_postgres::restore::{
     NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };
 use holdfast_dump::undo::{Choices, Options, Run};
-use holdfast_net::Fault;
-use holdfast_restore::{
-    events::EventId,
-    undo::{
-        Phase,
-        order::{Order, Report},
-    },
+use holdfast_job::{
+    event::EventId,
+    undo::{Order, Report},
 };
+use holdfast_restore::undo::Phase;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -148,7 +145,7 @@ impl Prepared {
             Arc::clone(&setting.cancel),
         )
         .await;
-        let mut target = target.map_err(|error| advice.about_target(lift(error)))?;
+        let mut target = target.map_err(|error| advice.about_target(Fault::from(error)))?;
         phase.finish();
         if is_undone {
             (report.selected, report.base) = (None, None);
@@ -176,7 +173,7 @@ impl Prepared {
         };
         let undo = Undo::capture(request)
             .await
-            .map_err(|error| advice.add_to(lift(error)))?;
+            .map_err(|error| advice.add_to(Fault::from(error)))?;
         let choices = choices_of(order, found.markers);
         Ok(Self {
             order: order.clone(),
@@ -220,7 +217,7 @@ impl Prepared {
         let outcome = tokio::task::spawn_blocking(apply)
             .await
             .map_err(|_| Fault::new(ErrorKind::Internal, "the undo's thread failed"))?;
-        report.outcome = outcome.map_err(|error| match lift(error) {
+        report.outcome = outcome.map_err(|error| match Fault::from(error) {
             fault if fault.kind == ErrorKind::Timeout => fault.with_hint(
                 "repeat the command with a longer --lock-timeout or, if the rows are always in use, with \
                  --lock-tables, which makes all writes to their tables wait"),

@@ -1,22 +1,21 @@
 //! Resolves the selection of an order to transactions, and describes its edges.
 
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, exact_time};
+use holdfast_core::{ErrorKind, Fault, SourceRef, exact_time};
 use holdfast_driver_postgres::{
     events::{Found, find_selection, locate_in_wal},
     restore::Backup,
 };
-use holdfast_dump::table::split_database;
-use holdfast_net::Fault;
-use holdfast_postgres::{Edge, LeftOut, Mark, Selection, Stamp, TimelineId, Unresolved};
+use holdfast_job::{
+    event::{EventId, split_database},
+    undo::{Bound, Extent, Omitted, Order, Report},
+    wal::Mark,
+};
+use holdfast_postgres::{Edge, LeftOut, Selection, Stamp, TimelineId, Unresolved};
 use holdfast_restore::{
-    Journal, RestoreError, Snapshot,
-    events::{EventId, Undos},
+    Journal, Snapshot,
+    events::Undos,
     shown,
-    undo::{
-        Phase,
-        driver::Backups,
-        order::{Bound, Extent, Omitted, Order, Report},
-    },
+    undo::{Phase, driver::Backups},
 };
 use std::cmp::Ordering;
 
@@ -34,14 +33,6 @@ pub(super) struct Search {
     /// The tables of the order, and those that are already undone.
     pub skip_tables: Vec<String>,
     notes: Vec<String>,
-}
-
-pub(super) fn lift(error: RestoreError) -> Fault {
-    let fault = Fault::new(error.kind(), error.to_string());
-    match error.hint() {
-        Some(hint) => fault.with_hint(hint),
-        None => fault,
-    }
 }
 
 fn mark_of(id: &EventId) -> Option<Mark> {
@@ -189,15 +180,12 @@ async fn locate(
         .await?
         .ok_or_else(|| not_found("a usable snapshot".into()))?;
     let backup = Backup::find(&snapshot)
-        .await
-        .map_err(lift)?
+        .await?
         .ok_or_else(|| not_found("events in WAL".into()))?;
     let mut followed = None;
     for id in Vec::from_iter(order.ids()).iter().chain(&order.exclude) {
         let stop = match *id {
-            EventId::Postgres(timeline, mark) => locate_in_wal(journal, &backup, timeline, mark)
-                .await
-                .map_err(lift)?,
+            EventId::Postgres(timeline, mark) => locate_in_wal(journal, &backup, timeline, mark).await?,
             _ => None,
         };
         followed = followed.max(Some(
@@ -217,10 +205,7 @@ async fn scan(
 ) -> Result<(Snapshot, Found), Fault> {
     let (mut index, mut reason) = (0, "no snapshot with complete WAL precedes it".to_owned());
     while let Some(snapshot) = backups.next(&mut index).await? {
-        match find_selection(journal, &snapshot, timeline, selection.clone())
-            .await
-            .map_err(lift)?
-        {
+        match find_selection(journal, &snapshot, timeline, selection.clone()).await? {
             None => {}
             Some(Ok(found)) if found.selected.has_other_database => {
                 return Err(Fault::new(

@@ -6,10 +6,9 @@
 
 use super::{FilesArgs, in_place};
 use crate::KIND;
-use holdfast_core::{ErrorKind, SourceRef, shell};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault, shell};
 use holdfast_engine::{
     config::drop_in::path_text,
-    error::{AgentError, Result},
     setup::protect::{host::Host, invalid, paths, plan::Plan, record::Record, refusal, selector},
 };
 use std::path::PathBuf;
@@ -21,7 +20,7 @@ pub(super) fn plan<'a>(host: &'a Host, args: &FilesArgs) -> Result<Plan<'a>> {
     let added = paths::normalized(&args.paths);
     if args.add {
         if added.is_empty() && args.exclude.is_empty() {
-            return Err(AgentError::Invalid("--add needs a path or --exclude".into()));
+            return Err(fault::invalid("--add needs a path or --exclude"));
         }
         record.paths.extend(added.iter().cloned());
         record.paths.sort();

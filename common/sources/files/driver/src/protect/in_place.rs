@@ -1,14 +1,12 @@
 //! Decides whether `protect files` allows restores to the original location. That lets the controllers overwrite the
 //! data, so it needs its own answer or option; `--yes` is not enough.
 
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        host::{Host, real_path},
-        invalid,
-        plan::{Plan, ask, print},
-        record::Record,
-    },
+use holdfast_core::Result;
+use holdfast_engine::setup::protect::{
+    host::{Host, real_path},
+    invalid,
+    plan::{Plan, ask, print},
+    record::Record,
 };
 use std::path::PathBuf;
 

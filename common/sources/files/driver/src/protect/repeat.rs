@@ -1,10 +1,9 @@
 //! Finds the paths and exclusions of a source that `protect files` selects by `--name` alone.
 
 use super::FilesArgs;
-use holdfast_core::{escape, shell};
+use holdfast_core::{Result, escape, fault, shell};
 use holdfast_engine::{
     config::drop_in::config_option,
-    error::{AgentError, Result},
     setup::protect::{host::Host, invalid, paths},
 };
 use std::path::PathBuf;
@@ -12,7 +11,7 @@ use std::path::PathBuf;
 /// Returns the arguments that continue the source. On a rebuilt host, it only advises them, because the controllers must
 /// not decide which paths a host allows.
 pub(super) async fn arguments(host: &Host, given: &FilesArgs) -> Result<FilesArgs> {
-    let no_paths = || AgentError::Invalid("specify the files or directories to back up".into());
+    let no_paths = || fault::invalid("specify the files or directories to back up");
     let name = host.options.name.as_ref().filter(|_| given.exclude.is_empty());
     let name = name.ok_or_else(no_paths)?;
     let source = host.registrar.source(name);

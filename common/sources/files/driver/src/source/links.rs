@@ -1,9 +1,9 @@
 //! Finds the data that a source's symbolic links lead to, and that no source of the host covers.
 
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     detect::{self, has_other_files},
-    error::{AgentError, Result},
     job_context::JobContext,
     selection::{Selection, is_system_path},
     setup::{coverage::HostSources, discovery::resolved},
@@ -58,7 +58,7 @@ async fn find(context: &JobContext, links: Vec<PathBuf>) -> Result<Targets> {
         let first = links[0].display().to_string();
         // A target can be on an unresponsive file system.
         detect::with_timeout(&first, move || uncovered_targets(&host, links))
-            .map_err(|reason| AgentError::Internal(reason.into()))
+            .map_err(|reason| fault::internal(reason))
     })
     .await
 }

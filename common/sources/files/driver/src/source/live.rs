@@ -1,11 +1,10 @@
 //! Reads from file system snapshots, and describes the data that applications were using during a backup.
 
-use holdfast_core::count_of;
+use holdfast_core::{Result, count_of};
 use holdfast_engine::{
     blocking::blocking,
     detect::{Database, find_database},
     engine::Outcome,
-    error::Result,
     selection::Selection,
     sources::{hooks::section_of, writer::SnapshotWriter},
 };

@@ -9,10 +9,10 @@ use super::{
     discover::{Inventory, snapshot_path},
 };
 use crate::restore::manifest::{self, Manifest};
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     engine::{self, Outcome, StreamProducer},
-    error::{AgentError, Result},
     selection::{
         ROOTS_MAX, Root, Rules, Selection,
         git::{GitRules, ReadResult},
@@ -198,10 +198,10 @@ fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> 
 }
 
 fn manifest_producer(manifest: &Manifest) -> Result<StreamProducer> {
-    let json = serde_json::to_vec_pretty(manifest).map_err(AgentError::internal)?;
+    let json = serde_json::to_vec_pretty(manifest).map_err(fault::internal)?;
     if json.len() > manifest::LEN_MAX {
-        return Err(AgentError::Invalid(
-            "the list of repositories is too long; use several sources".into(),
+        return Err(fault::invalid(
+            "the list of repositories is too long; use several sources",
         ));
     }
     Ok(Box::new(move |streams| streams.stream(manifest::PATH, &json[..])))

@@ -3,13 +3,10 @@
 
 use super::alternates;
 use crate::restore::manifest::{Manifest, Repository, base_of, partial_clones_note};
-use holdfast_core::escape;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    selection::{
-        git::{ALTERNATES_FILE, GitRules, read_small},
-        is_pseudo, open_allowed,
-    },
+use holdfast_core::{Result, escape, fault};
+use holdfast_engine::selection::{
+    git::{ALTERNATES_FILE, GitRules, read_small},
+    is_pseudo, open_allowed,
 };
 use holdfast_fs::{open_below, open_dir};
 use holdfast_git_spec::Settings;
@@ -95,10 +92,12 @@ impl Inventory {
                 .to_string();
             match open_allowed(root.as_ref(), allow) {
                 Ok((dir, real_path)) => opened.push((name, dir, real_path)),
-                Err(AgentError::Io { source, .. }) => inventory
-                    .problems
-                    .push((name, format!("cannot open it: {source}"))),
-                Err(error) => return Err(error),
+                Err(error) => match error.io_error() {
+                    Some(source) => inventory
+                        .problems
+                        .push((name, format!("cannot open it: {source}"))),
+                    None => return Err(error),
+                },
             }
         }
         let scope = Scope {
@@ -121,7 +120,7 @@ impl Inventory {
         if inventory.manifest.repositories.is_empty()
             && let Some((path, reason)) = inventory.problems.first()
         {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "no repository was found; {}: {reason}",
                 escape(path)
             )));
@@ -346,7 +345,7 @@ impl Search<'_> {
 
     fn check_limits(&self) -> Result<()> {
         if self.scope.cancel.load(Ordering::Relaxed) {
-            return Err(AgentError::Interrupted("the job was cancelled".into()));
+            return Err(fault::interrupted("the job was cancelled"));
         }
         let Inventory {
             manifest, problems, ..
@@ -357,7 +356,7 @@ impl Search<'_> {
             self.rules.outside.len(),
         ];
         if counts.iter().any(|count| *count > PATHS_MAX) {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "the roots contain more than {PATHS_MAX} repositories, links or empty directories; use several sources"
             )));
         }

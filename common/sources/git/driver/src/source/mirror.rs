@@ -9,13 +9,12 @@ use super::{
     discover::{Inventory, Scope},
     integrity,
 };
-use crate::restore::{Git, manifest::REMOTES_DIR};
-use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef};
-use holdfast_engine::{
-    config::git::RemoteConfig,
-    error::{AgentError, Result},
-    job_context::JobContext,
+use crate::{
+    config::RemoteConfig,
+    restore::{Git, manifest::REMOTES_DIR},
 };
+use holdfast_core::{ErrorKind, HasKind as _, Name, Result, SourceRef, fault};
+use holdfast_engine::job_context::JobContext;
 use holdfast_net::durable;
 use holdfast_repo::VaultKeys;
 use holdfast_restore::RestoreError;
@@ -76,16 +75,16 @@ impl Mirrors {
     pub fn update(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Inventory> {
         durable::create_private_dir(&self.dir)?;
         self.remove_unlisted(remotes)
-            .map_err(AgentError::io("clean", &self.dir))?;
+            .map_err(fault::io_at("clean", &self.dir))?;
         let failures = for_each_remote(remotes, |name, remote| self.fetch(name, remote))?;
         if failures.len() == remotes.len()
             && let Some((name, reason)) = failures.first()
         {
-            return Err(AgentError::Server {
-                action: "fetch the remote repositories",
-                message: format!("all of them failed; [git.{name}]: {reason}"),
-                kind: ErrorKind::Io,
-            });
+            return Err(fault::server(
+                ErrorKind::Io,
+                "fetch the remote repositories",
+                format!("all of them failed; [git.{name}]: {reason}"),
+            ));
         }
         let scope = Scope {
             allow: &[],
@@ -94,7 +93,7 @@ impl Mirrors {
             state_dir: None,
             cancel: &self.cancel,
         };
-        let dir = fs::File::open(&self.dir).map_err(AgentError::io("open", &self.dir))?;
+        let dir = fs::File::open(&self.dir).map_err(fault::io_at("open", &self.dir))?;
         let mut inventory = Inventory::default();
         inventory.manifest.base = REMOTES_DIR.into();
         inventory.search(&scope, REMOTES_DIR.into(), dir.into(), &self.dir)?;
@@ -142,13 +141,13 @@ impl Mirrors {
                 .run(&["for-each-ref", "--count=1"])?
                 .is_empty()
         {
-            return Err(RestoreError::Git {
-                kind: ErrorKind::Conflict,
-                message: format!(
+            return Err(RestoreError::from(fault::external(
+                ErrorKind::Conflict,
+                format!(
                     "the remote has lost all its refs; if that is intended, remove the mirror {}",
                     dir.display()
                 ),
-            });
+            )));
         }
         let advertised = AdvertisedRefs::parse(&refs);
         drop(refs);
@@ -300,7 +299,7 @@ fn for_each_remote(
         match work(name, remote) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::Interrupted => {
-                return Err(AgentError::Interrupted("the job was cancelled".into()));
+                return Err(fault::interrupted("the job was cancelled"));
             }
             Err(error) => failures.push((name.clone(), error.to_string())),
         }
@@ -334,10 +333,9 @@ fn fetch_lfs(git: &Git) -> Result<(), RestoreError> {
         return Ok(());
     }
     let run = |arguments: &[&str], problem: &str| {
-        git.run(arguments).map(drop).map_err(|error| RestoreError::Git {
-            kind: error.kind(),
-            message: format!("{problem}: {error}"),
-        })
+        git.run(arguments)
+            .map(drop)
+            .map_err(|error| RestoreError::from(fault::external(error.kind(), format!("{problem}: {error}"))))
     };
     run(
         &["lfs", "version"],

@@ -1,7 +1,7 @@
 //! Backs up the contents of the claims on the agent's node, with the hooks of their Pods.
 
 use super::directory::{Directory, check_readable, locate};
-use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, count_of, escape};
+use holdfast_core::{ErrorKind, HasKind as _, Result, UnixMillis, count_of, escape, fault};
 use holdfast_driver_files::source as files;
 use holdfast_driver_volumes::source::{
     pending::{Entry, Pending},
@@ -12,7 +12,6 @@ use holdfast_engine::{
     config::default_scratch,
     detect::{find_database, mounts_of},
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     selection::Selection,
     sources::SnapshotWriter,
@@ -75,11 +74,8 @@ impl Claims {
         state_dir: &Path,
     ) -> Result<Self> {
         let config = cluster.claims.clone().ok_or_else(|| {
-            AgentError::NotAllowed(
-                "this agent may not read claims; add a section [kubernetes.NAME.claims] to agent.toml, or set \
-                 `agent.claims.enabled` in the chart"
-                    .into(),
-            )
+            fault::denied("this agent may not read claims; add a section [kubernetes.NAME.claims] to agent.toml, or set \
+                 `agent.claims.enabled` in the chart")
         })?;
         let mut survey = Survey::take(client, settings, claims, &config.node()?)?;
         let (mounts, mut found) = (mounts_of("self"), Vec::new());
@@ -165,7 +161,7 @@ impl Claims {
                 pod = self.first_ending_pod() => {
                     writer.context.cancel.store(true, Ordering::Relaxed);
                     let _ = reading.await;
-                    return Err(AgentError::Interrupted(format!(
+                    return Err(fault::interrupted(format!(
                         "the backup was stopped so that the kubelet can unmount the volumes of Pod {pod}"
                     )));
                 }
@@ -272,7 +268,7 @@ impl Claims {
             let result =
                 blocking(move || Ok(own.run_pre(&Client::connect(&cluster, Arc::default())?, timeout)?))
                     .await;
-            match result.as_ref().map_err(AgentError::kind) {
+            match result.as_ref().map_err(|fault| fault.kind) {
                 _ if !hook.has_post() => {}
                 Ok(()) | Err(ErrorKind::Io) => pending.confirm_pre().await?,
                 Err(ErrorKind::Timeout) => {}
@@ -281,7 +277,7 @@ impl Claims {
             }
             result?;
             if context.is_cancelled() {
-                return Err(AgentError::Interrupted("the job was cancelled".into()));
+                return Err(fault::interrupted("the job was cancelled"));
             }
         }
         Ok(())
@@ -347,7 +343,7 @@ fn select(claims: &[(&str, &Directory)], state_dir: &Path) -> Result<Arc<Selecti
     };
     let mut selection = Selection::open(&spec, &paths, &[state_dir.to_owned(), default_scratch(state_dir)])?;
     if let Some(missing) = selection.missing.pop() {
-        return Err(AgentError::io("open", &missing.path)(missing.reason));
+        return Err(fault::io_at("open", &missing.path)(missing.reason));
     }
     for (root, (name, _)) in selection.roots.iter_mut().zip(claims) {
         root.path = tree_path(name).into();

@@ -4,14 +4,9 @@
 //! finds it after a restart, and contacts no other.
 
 use super::{check_accepts, section};
-use crate::restore::KubernetesRestorer;
-use holdfast_core::{Name, SourceRef};
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-    job_context::JobContext,
-    sources::parse,
-};
+use crate::{config::SECTIONS, restore::KubernetesRestorer};
+use holdfast_core::{Name, Result, SourceRef, fault};
+use holdfast_engine::{blocking::blocking, job_context::JobContext, sources::parse};
 use holdfast_kubernetes::{
     Client,
     restore::{Audience, Drill, Options},
@@ -39,9 +34,8 @@ pub async fn restorer(
         return Ok(None);
     }
     let Request { into, options } = parse(options)?;
-    let Some(cluster) = context
-        .config
-        .kubernetes
+    let Some(cluster) = SECTIONS
+        .of(&context.config)
         .get(&into)
         .filter(|cluster| cluster.drill)
     else {
@@ -52,12 +46,12 @@ pub async fn restorer(
     blocking(move || {
         fs::create_dir_all(&dir)
             .and_then(|()| holdfast_fs::sync_dir(holdfast_fs::parent_dir(&dir)))
-            .map_err(AgentError::io("create", &dir))?;
+            .map_err(fault::io_at("create", &dir))?;
         let file = dir.join(name);
         // The steps of a group run at the same time.
         fs::File::create(&file)
             .and_then(|_| holdfast_fs::sync_dir(&dir))
-            .map_err(AgentError::io("create", &file))
+            .map_err(fault::io_at("create", &file))
     })
     .await?;
     Ok(Some(KubernetesRestorer {
@@ -88,7 +82,7 @@ pub async fn clean_up(context: &JobContext, plan: &Name) -> Result<()> {
         let (drill, cancel) = (drill(context, plan), Arc::clone(&context.cancel));
         blocking(move || {
             drill.clean_up(&Client::connect(&cluster, cancel)?)?;
-            fs::remove_file(file.path()).map_err(AgentError::io("remove", &file.path()))
+            fs::remove_file(file.path()).map_err(fault::io_at("remove", &file.path()))
         })
         .await?;
     }

@@ -2,7 +2,6 @@
 
 use super::{Connection, explain};
 use crate::{
-    KubeError, Result,
     client::{Exit, Input},
     error::Refusal,
     object::{items, text},
@@ -11,7 +10,7 @@ use futures::{
     SinkExt as _, StreamExt as _,
     stream::{BoxStream, SplitSink},
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use serde_json::Value;
 use std::{io, time::Duration};
 use tokio_tungstenite::tungstenite::{Error as SocketError, Message};
@@ -39,7 +38,7 @@ pub(super) fn run(
     let request = http::Request::get(url)
         .header("user-agent", "holdfast")
         .body(Vec::new());
-    let request = request.map_err(|error| KubeError::invalid(format!("cannot build a request: {error}")))?;
+    let request = request.map_err(|error| fault::invalid(format!("cannot build a request: {error}")))?;
     let connecting = async {
         connection
             .client
@@ -50,7 +49,7 @@ pub(super) fn run(
     let socket = connection.executor.run(connecting)?;
     if input.is_some() && !socket.supports_stream_close() {
         let message = "the cluster cannot pass input to a Pod; Kubernetes 1.30 or later is required";
-        return Err(KubeError::unsupported(message));
+        return Err(fault::unsupported(message));
     }
     let (sink, stream) = socket.into_stream().split();
     let mut session = Session {
@@ -179,29 +178,29 @@ fn exit_code(status: &Value) -> Result<i32> {
         .ok_or_else(|| broken("the command could not be started or was lost; try it with `kubectl exec`"))
 }
 
-fn refusal(error: &kube::Error) -> KubeError {
+fn refusal(error: &kube::Error) -> Fault {
     match error {
-        kube::Error::Api(status) if status.code == 403 => KubeError::new(
+        kube::Error::Api(status) if status.code == 403 => fault::external(
             ErrorKind::Denied,
             "the cluster refused the command; the verbs `get` and `create` on pods/exec are required",
         ),
-        kube::Error::Api(status) => KubeError::conflict(format!(
+        kube::Error::Api(status) => fault::conflict(format!(
             "the cluster did not start it ({}); check that the container is running",
             Refusal::of(status.code, &[]).summary
         )),
         kube::Error::UpgradeConnection(_) => {
-            KubeError::unsupported("the API server or a proxy did not accept a WebSocket")
+            fault::unsupported("the API server or a proxy did not accept a WebSocket")
         }
         other => explain(other),
     }
 }
 
-fn broken(reason: &str) -> KubeError {
-    KubeError::new(ErrorKind::Io, reason)
+fn broken(reason: &str) -> Fault {
+    fault::external(ErrorKind::Io, reason)
 }
 
-fn too_slow() -> KubeError {
-    KubeError::new(
+fn too_slow() -> Fault {
+    fault::external(
         ErrorKind::Timeout,
         "the command did not respond in time, and may still be running",
     )

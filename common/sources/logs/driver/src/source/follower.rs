@@ -10,10 +10,9 @@ use super::{
     scan::Scanner,
 };
 use async_trait::async_trait;
-use holdfast_core::{StreamId, StreamPosition, UnixMillis, count_of};
+use holdfast_core::{Fault, Result, StreamId, StreamPosition, UnixMillis, count_of, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{StreamWriter, WriterOptions},
     sources::Follower,
@@ -189,7 +188,7 @@ impl LogSession<'_> {
             } else if has_cursor_changed {
                 writer.set_cursor(&cursor).await?;
             }
-            Ok::<(), AgentError>(())
+            Ok::<(), Fault>(())
         };
         {
             let mut append = std::pin::pin!(append);
@@ -236,6 +235,6 @@ impl LogSession<'_> {
     }
 }
 
-fn cursor_format_error(error: FormatError) -> AgentError {
-    AgentError::Invalid(format!("{error}; upgrade the agent"))
+fn cursor_format_error(error: FormatError) -> Fault {
+    fault::invalid(format!("{error}; upgrade the agent"))
 }

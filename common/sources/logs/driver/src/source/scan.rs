@@ -4,10 +4,9 @@
 //! these files for the *tracker* (in `holdfast_logs`), which decides what to read from them.
 
 use crate::restore::PathFilter;
-use holdfast_core::{now, unix_millis};
+use holdfast_core::{Fault, Result, fault, now, unix_millis};
 use holdfast_engine::{
     config::Config,
-    error::{AgentError, Result},
     selection::{is_pseudo, open_allowed},
 };
 use holdfast_logs::{File, FileKey, Listing, Role, Settings, Stamp, names::log_name, names::split_encoding};
@@ -201,13 +200,13 @@ impl Scanner {
     pub fn open(&self, path: &Path) -> Result<fs::File> {
         let (dir, _) = self.open_dir(path.parent().unwrap_or(path))?;
         let name = path.file_name().unwrap_or_default();
-        holdfast_fs::open_file(&dir, name.as_bytes()).map_err(AgentError::io("open", path))
+        holdfast_fs::open_file(&dir, name.as_bytes()).map_err(fault::io_at("open", path))
     }
 
     fn open_dir(&self, path: &Path) -> Result<(OwnedFd, PathBuf)> {
         let (dir, real) = open_allowed(path, &self.allow)?;
         if real.starts_with(&self.state_dir) || is_pseudo(&dir) {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "{} is the agent's state directory or a pseudo file system",
                 path.display()
             )));
@@ -304,7 +303,7 @@ fn list_until_stable(
     log_of: impl Fn(&Entries, &[u8]) -> Option<Vec<u8>>,
 ) -> Result<Option<(Entries, Vec<LogFile>)>> {
     let max_entries = ENTRIES_MAX.saturating_sub(scan.entries_read);
-    let read = || read_entries(dir, max_entries).map_err(AgentError::io("list", dir));
+    let read = || read_entries(dir, max_entries).map_err(fault::io_at("list", dir));
     let mut entries = read()?;
     scan.entries_read += entries.len();
     for _ in 0..ATTEMPTS_MAX {
@@ -321,7 +320,7 @@ fn list_until_stable(
                     metadata,
                 }),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => has_file_vanished = true,
-                Err(error) => return Err(AgentError::io("inspect", &path)(error)),
+                Err(error) => return Err(fault::io_at("inspect", &path)(error)),
             }
         }
         let second_listing = read()?;
@@ -426,6 +425,8 @@ pub(super) fn describe(name: Vec<u8>, role: Role, metadata: &Metadata) -> File {
     }
 }
 
-pub(super) fn is_missing(error: &AgentError) -> bool {
-    matches!(error, AgentError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+pub(super) fn is_missing(error: &Fault) -> bool {
+    error
+        .io_error()
+        .is_some_and(|source| source.kind() == io::ErrorKind::NotFound)
 }

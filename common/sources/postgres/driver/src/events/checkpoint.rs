@@ -44,7 +44,7 @@ impl Results {
     pub fn report(self, snapshot: &Snapshot, history: &TimelineHistory, findings: &mut Findings) {
         for summary in self.summaries {
             if summary.at <= findings.query.until
-                && let Some(event) = findings.listing.add(summary, history)
+                && let Some(event) = super::listing::add(&mut findings.listing, summary, history)
             {
                 findings.add(event);
             }

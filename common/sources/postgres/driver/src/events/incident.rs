@@ -3,12 +3,13 @@
 use super::{Wal, backup_on};
 use crate::restore::Backup;
 use holdfast_core::{UnixMillis, exact_time};
+use holdfast_job::{event::EventId, wal::Mark};
 use holdfast_postgres::{
-    AccidentScan, Edge, Incident, Mark, Selected, Selection, TimelineHistory, TimelineId, Unresolved,
+    AccidentScan, Edge, Incident, Selected, Selection, TimelineHistory, TimelineId, Unresolved,
 };
 use holdfast_restore::{
     BlobOpener, Journal, Result, Snapshot,
-    events::{EventId, Findings, Query, Undos, findings::finished_at},
+    events::{Findings, Query, Undos, findings::finished_at},
 };
 
 /// An incident may be incomplete if no WAL was stored this long after its last transaction.

@@ -14,11 +14,11 @@ use crate::{
     source::DEFAULT_PORT,
 };
 use holdfast_core::{
-    ErrorKind, HasKind as _, SourceRef, count_of, format_size, limits::LISTED_PROBLEMS_MAX, shell,
+    ErrorKind, Fault, HasKind as _, Result, SourceRef, count_of, fault, format_size,
+    limits::LISTED_PROBLEMS_MAX, shell,
 };
 use holdfast_engine::{
     config::drop_in,
-    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     restore::{describe_problems, privileges_finding},
     restore_job::{
@@ -48,9 +48,8 @@ pub async fn run(
     let id = snapshot_id(&spec.snapshot)?;
     let opened = open(context, id).await?;
     opened.check_source(source)?;
-    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
-    let backup =
-        backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
+    let backup = Backup::find(&opened.snapshot).await?;
+    let backup = backup.ok_or_else(|| fault::invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
     let is_plan_step = !may_start_privately;
     let may_start_privately = may_start_privately && !spec.production;
     let private =
@@ -73,10 +72,10 @@ pub async fn run(
     let is_instant = spec.instant && spec.start;
     let (restored, launched) = if is_instant {
         let options = options(context, &Arc::default(), false);
-        let serve = Some(serve_command(&context.config).map_err(error_with_hint)?);
+        let serve = Some(serve_command(&context.config)?);
         let restoring =
             instant::restore_and_replay(&opened.snapshot, &backup, request, options, server.clone(), serve);
-        restoring.await.map_err(error_with_hint)?
+        restoring.await?
     } else {
         (restore(context, &opened, &backup, request).await?, None)
     };
@@ -92,14 +91,14 @@ pub async fn run(
             // The start failed, but the restored files are kept and still reported.
             Err(error) => {
                 let error = match error {
-                    RestoreError::Interrupted => AgentError::Interrupted(
-                        "the server was started and continues recovery in the background".into(),
-                    ),
-                    error => error_with_hint(error),
+                    RestoreError::Interrupted => {
+                        fault::interrupted("the server was started and continues recovery in the background")
+                    }
+                    error => Fault::from(error),
                 };
                 result = JobResult {
                     state: "failed".into(),
-                    error_kind: error.kind().as_str().into(),
+                    error_kind: error.kind.as_str().into(),
                     error: error.to_string(),
                     ..JobResult::default()
                 };
@@ -135,8 +134,8 @@ pub async fn dry_run(
     check_target(&request.dir, &allowed_targets(context))?;
     let options = options(context, &Arc::default(), true);
     let planned = postgres::restore(&opened.snapshot, backup, request, options).await;
-    match describe_incomplete(&planned.map_err(error_with_hint)?, backup) {
-        Some(missing) => Err(AgentError::fault(ErrorKind::Partial, missing)),
+    match describe_incomplete(&planned?, backup) {
+        Some(missing) => Err(Fault::new(ErrorKind::Partial, missing)),
         None => Ok(()),
     }
 }
@@ -202,7 +201,7 @@ pub async fn restore(
     let options = options(context, &progress, false);
     let restoring = postgres::restore(&opened.snapshot, backup, request, options);
     tokio::select! {
-        restored = restoring => restored.map_err(error_with_hint),
+        restored = restoring => restored.map_err(Fault::from),
         never = track_progress(context, &progress) => match never {},
     }
 }
@@ -231,7 +230,7 @@ fn private_socket(dir: &Path) -> Result<(String, CheckFinding)> {
         .to_str()
         .filter(|dir| dir.bytes().all(is_plain))
         .ok_or_else(|| {
-            AgentError::Invalid("to start a copy, choose a path with only letters, digits and /._-+:".into())
+            fault::invalid("to start a copy, choose a path with only letters, digits and /._-+:")
         })?;
     let options = format!("-c listen_addresses= -c port={DEFAULT_PORT} -c unix_socket_directories={dir}");
     let note = CheckFinding {
@@ -340,7 +339,7 @@ mod tests {
 
     #[test]
     fn errors_include_a_hint() {
-        let error = error_with_hint(
+        let error = Fault::from(
             PostgresError::NotEmpty {
                 dir: "/srv/pg".into(),
             }
@@ -349,7 +348,7 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(error.to_string().contains("--in-place"), "{error}");
         assert!(
-            error_with_hint(RestoreError::Interrupted)
+            Fault::from(RestoreError::Interrupted)
                 .to_string()
                 .contains("--in-place")
         );

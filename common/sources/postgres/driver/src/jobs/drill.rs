@@ -8,13 +8,9 @@ use crate::restore::{
     self as postgres, Backup, Network, SCRATCH_SUPERUSER, ScratchServer, Tablespace, describe_missing,
     scratch_settings,
 };
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_engine::{
-    blocking::blocking,
-    error::{self, AgentError, Result, error_with_hint},
-    job_context::JobContext,
-    restore_job::OpenSnapshot,
-    sources,
+    blocking::blocking, job_context::JobContext, restore_job::OpenSnapshot, sources,
     test_restore::scratch::Scratch,
 };
 use holdfast_net::drill_report::CANNOT_START;
@@ -46,7 +42,7 @@ pub async fn restore(
         && result.has_succeeded()
     {
         let text = format!("{}: {}", finding.what, finding.why);
-        return Err(AgentError::corrupt(text));
+        return Err(fault::corrupt(text));
     }
     let recovered = result.test.as_ref().and_then(|test| test.recovered.as_ref());
     let summary = recovered.map(|recovered| format!("PostgreSQL recovered to {}", recovered.lsn));
@@ -56,7 +52,7 @@ pub async fn restore(
     if result.has_succeeded() {
         // The drill uses its own settings, so report separately whether the backed-up ones would have worked.
         let missing = postgres::missing_files(&opened.snapshot, backup).await;
-        let missing_files_note = describe_missing(&missing.map_err(error_with_hint)?);
+        let missing_files_note = describe_missing(&missing?);
         let mut notes = result
             .test
             .as_ref()
@@ -92,7 +88,7 @@ fn override_notes(backup: &Backup) -> Vec<String> {
 pub async fn examine_loaded(context: &JobContext, scratch: &Scratch) -> Result<Vec<String>> {
     let server = ScratchServer::detached(scratch.path(), &scratch.fd_path());
     let mut notes = Vec::new();
-    let owner = server.open_data_dir().map_err(error::to_agent_error)?.owner();
+    let owner = server.open_data_dir()?.owner();
     let network = match blocking(move || Ok(owner.try_without_network())).await? {
         Ok(()) => Network::Isolated,
         Err(reason) => {

@@ -3,10 +3,9 @@
 
 use crate::restore::{self as postgres, Start, instant};
 use clap::Subcommand;
-use holdfast_core::{message, report};
+use holdfast_core::{Fault, Result, fault, message, report};
 use holdfast_engine::{
-    config::Config,
-    error::{AgentError, Result, error_with_hint},
+    config::{Config, Tables},
     state::State,
 };
 use holdfast_net::{
@@ -78,12 +77,12 @@ pub enum InstantCommand {
     },
 }
 
-pub async fn run(command: InstantCommand) -> Result<()> {
+pub async fn run(command: InstantCommand, tables: Tables) -> Result<()> {
     match command {
         InstantCommand::Status { dir } => {
-            let status = instant::status(&dir).map_err(error_with_hint)?;
+            let status = instant::status(&dir)?;
             report(&format!("{status}\n"));
-            status.check(&dir, PROGRAM).map_err(error_with_hint)
+            status.check(&dir, PROGRAM).map_err(Fault::from)
         }
         InstantCommand::Finish { dir } => {
             let path = dir.clone();
@@ -100,7 +99,7 @@ pub async fn run(command: InstantCommand) -> Result<()> {
             finishing.await
         }
         InstantCommand::Resume { dir, config } => {
-            let command = serve_command(&Config::load(&config)?).map_err(error_with_hint)?;
+            let command = serve_command(&Config::load(&config, tables)?)?;
             blocking(move || start_and_report(&dir, instant::resume(&dir, command)?)).await
         }
         InstantCommand::Stop { dir } => {
@@ -164,7 +163,7 @@ fn unfinished(state: &State, config: &Path) -> Vec<InstantRestore> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
 ) -> Result<T> {
-    holdfast_engine::blocking::blocking(move || work().map_err(error_with_hint)).await
+    holdfast_engine::blocking::blocking(move || work().map_err(Fault::from)).await
 }
 
 fn start_and_report(dir: &Path, server: Option<Start>) -> Result<(), RestoreError> {
@@ -201,7 +200,7 @@ async fn serve(dir: PathBuf, state_dir: &Path, controllers: &[String]) -> Result
     let _guard = telemetry::init_command(&quiet, PROGRAM)?;
     // The process outlives the terminal from which it was started.
     let (stop, _hangup) = (shutdown::on_signals()?, shutdown::on_reload()?);
-    let id = instant::snapshot_of(&dir).map_err(error_with_hint)?;
+    let id = instant::snapshot_of(&dir)?;
     let state = State::read(state_dir)?;
     let record = instant::Record {
         dir: dir.clone(),
@@ -212,13 +211,13 @@ async fn serve(dir: PathBuf, state_dir: &Path, controllers: &[String]) -> Result
     let tls = ClientTls::new(&state.tls()?, &state.root)?;
     let connections = tokio::select! {
         pool = connect_pool_with_retries(&state.addresses, &tls, CONNECTIONS, || ()) => pool?,
-        () = stop.cancelled() => return Err(AgentError::Interrupted("the restore was stopped".into())),
+        () = stop.cancelled() => return Err(fault::interrupted("the restore was stopped")),
     };
     let first = connections.first().cloned();
-    let first = first.ok_or_else(|| AgentError::Internal("not connected".into()))?;
-    let (root, _) = GrpcSource::root(first, id).await.map_err(error_with_hint)?;
+    let first = first.ok_or_else(|| fault::internal("not connected"))?;
+    let (root, _) = GrpcSource::root(first, id).await?;
     let keys = state.keys_for_root(&root);
-    let source = GrpcSource::new(connections, keys.vault()).map_err(error_with_hint)?;
-    let snapshot = Snapshot::open(&root, Arc::new(source), keys).map_err(error_with_hint)?;
+    let source = GrpcSource::new(connections, keys.vault())?;
+    let snapshot = Snapshot::open(&root, Arc::new(source), keys)?;
     blocking(move || instant::serve(&dir, &snapshot, || stop.is_cancelled())).await
 }

@@ -4,7 +4,7 @@
 //! archives nothing. A request cannot specify commands or other servers.
 
 use crate::restore::NO_ARCHIVE;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Fault, Result, fault};
 use holdfast_postgres::{Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline, TimelineId};
 use holdfast_proto::v1::RecoverySpec;
 use std::fmt::Display;
@@ -15,7 +15,7 @@ pub fn action(text: &str) -> Result<TargetAction> {
         "" | "promote" => Ok(TargetAction::Promote),
         "pause" => Ok(TargetAction::Pause),
         "shutdown" => Ok(TargetAction::Shutdown),
-        other => Err(AgentError::Invalid(format!(
+        other => Err(fault::invalid(format!(
             "this agent does not support the recovery target action {other:?}; upgrade it"
         ))),
     }
@@ -36,7 +36,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
         "lsn" => RecoveryTarget::Lsn(value.parse().map_err(invalid_value(value))?),
         "name" => RecoveryTarget::Name(value.clone()),
         other => {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "this agent does not support the recovery target {other:?}; upgrade it"
             )));
         }
@@ -47,7 +47,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
         (number, _) => {
             let number: u32 = number.parse().map_err(invalid_value(number))?;
             let id = TimelineId::new(number);
-            TargetTimeline::Is(id.ok_or_else(|| AgentError::Invalid("there is no timeline 0".into()))?)
+            TargetTimeline::Is(id.ok_or_else(|| fault::invalid("there is no timeline 0"))?)
         }
     };
     let recovery = Recovery {
@@ -65,8 +65,8 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
     Ok(recovery)
 }
 
-fn invalid_value<E: Display>(text: &str) -> impl FnOnce(E) -> AgentError {
-    move |error| AgentError::Invalid(format!("{text:?} is not a valid recovery target: {error}"))
+fn invalid_value<E: Display>(text: &str) -> impl FnOnce(E) -> Fault {
+    move |error| fault::invalid(format!("{text:?} is not a valid recovery target: {error}"))
 }
 
 #[cfg(test)]

@@ -6,15 +6,16 @@ pub mod promote;
 mod replica;
 
 use super::cluster;
-use crate::restore::{
-    self as postgres, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget,
-    Request, Start, TargetAction, TargetTimeline, TimelineId, Until,
+use crate::{
+    config::StandbyConfig,
+    restore::{
+        self as postgres, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget,
+        Request, Start, TargetAction, TargetTimeline, TimelineId, Until,
+    },
 };
-use holdfast_core::SnapshotId;
+use holdfast_core::{Fault, Result, SnapshotId, fault};
 use holdfast_engine::{
     blocking::blocking,
-    config::actions::StandbyConfig,
-    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase, succeeded},
     restore_job::{self, OpenSnapshot, allowed_targets, check_target, journal::journal},
     sources,
@@ -47,7 +48,7 @@ pub async fn build(
         let restored = cluster::restore(context, &opened, &backup, request).await?;
         if let Some(missing) = cluster::describe_incomplete(&restored, &backup) {
             let message = format!("the standby was not started: {missing}");
-            return Err(AgentError::corrupt(message));
+            return Err(fault::corrupt(message));
         }
         result.stats = Some(restore_job::restore_stats(&restored.report));
         start(context, section, backup.manifest.version).await?;
@@ -56,7 +57,7 @@ pub async fn build(
     tokio::select! {
         streaming = wait_until_streaming(section) => streaming?,
         () = context.cancelled() => {
-            return Err(AgentError::Interrupted("the job was cancelled; the standby keeps running".into()));
+            return Err(fault::interrupted("the job was cancelled; the standby keeps running"));
         }
     }
     result.findings = sources::findings("result", vec![summary]).collect();
@@ -80,7 +81,7 @@ pub async fn is_already_running(section: &StandbyConfig) -> Result<bool> {
          build a new standby",
         section.data_dir.display()
     );
-    Err(AgentError::conflict(message))
+    Err(fault::conflict(message))
 }
 
 /// Opens the backup, after checking that the section permits its source and that its directory is allowed.
@@ -90,18 +91,17 @@ pub async fn open(
     snapshot: &[u8],
 ) -> Result<(OpenSnapshot, Backup)> {
     check_target(&section.data_dir, &allowed_targets(context))?;
-    let id = SnapshotId::try_from(snapshot).map_err(AgentError::invalid)?;
+    let id = SnapshotId::try_from(snapshot).map_err(fault::invalid)?;
     let opened = restore_job::open(context, id).await?;
     let source = &opened.snapshot.root().clear.source;
     if *source != section.source {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "agent.toml defines this standby for {}, not for {source}",
             section.source
         )));
     }
-    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
-    let backup =
-        backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
+    let backup = Backup::find(&opened.snapshot).await?;
+    let backup = backup.ok_or_else(|| fault::invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
     Ok((opened, backup))
 }
 
@@ -156,7 +156,7 @@ async fn start(context: &JobContext, section: &StandbyConfig, major: u32) -> Res
     let cancel = Arc::clone(&context.cancel);
     blocking(move || {
         let started = postgres::start(&start, |_| !cancel.load(Ordering::Relaxed));
-        started.map(drop).map_err(error_with_hint)
+        started.map(drop).map_err(Fault::from)
     })
     .await
 }
@@ -185,7 +185,7 @@ async fn wait_until_streaming(section: &StandbyConfig) -> Result<()> {
                      replication entry in the primary's pg_hba.conf",
                     section.data_dir.display()
                 );
-                return Err(AgentError::timeout(message));
+                return Err(fault::timeout(message));
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -8,21 +8,27 @@ mod amcheck;
 mod collations;
 pub(super) mod isolation;
 pub(super) mod queries;
+mod verdict;
 mod wal_tablespaces;
 
 use crate::restore::{
     self as restoring, Backup, DATA, Network, PostgresReport, RecoverTo, Request, ScratchServer, Started,
-    Until, scratch_settings,
+    Until, WalJournal as _, scratch_settings,
 };
 use collations::CollationMismatches;
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     restore::describe_problems,
     restore_job::{self, OpenSnapshot, journal::journal, restore_stats},
-    test_restore::{cancelled_error, findings::Findings, headroom, scratch::Scratch, verdict},
+    test_restore::{
+        cancelled_error,
+        findings::Findings,
+        headroom,
+        scratch::Scratch,
+        verdict::{completed, incomplete},
+    },
 };
 use holdfast_postgres::{Recovery, RecoveryTarget};
 use holdfast_process::RunAs;
@@ -71,7 +77,7 @@ impl Trial<'_> {
         let result = if restored.complete {
             self.start_and_check(&restored, report, &mut findings).await?
         } else {
-            verdict::incomplete(
+            incomplete(
                 report,
                 std::mem::take(&mut findings),
                 &describe_problems(&restored.report),
@@ -91,7 +97,7 @@ impl Trial<'_> {
     /// Before anything is written, checks that a server could run in the scratch directory as the cluster's user.
     fn check_scratch_dir(&self) -> Result<()> {
         if !scratch_settings::fits_socket(&self.server().socket_dir()) {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "the path {} is too long: the server's socket is created below it, and socket paths are limited \
                  to 107 bytes; set `scratch` in agent.toml to a shorter path",
                 self.scratch.path().display()
@@ -108,19 +114,19 @@ impl Trial<'_> {
             .next();
         let (uid, gid) = owner.unwrap_or((0, 0));
         if uid == 0 {
-            return Err(AgentError::unsupported(
+            return Err(fault::unsupported(
                 "the cluster's files belong to root, and PostgreSQL cannot run as root",
             ));
         }
         for ancestor in self.scratch.path().ancestors() {
-            let metadata = fs::metadata(ancestor).map_err(AgentError::io("inspect", ancestor))?;
+            let metadata = fs::metadata(ancestor).map_err(fault::io_at("inspect", ancestor))?;
             if !may_enter(
                 RunAs { uid, gid },
                 metadata.mode(),
                 metadata.uid(),
                 metadata.gid(),
             ) {
-                return Err(AgentError::NotAllowed(format!(
+                return Err(fault::denied(format!(
                     "the server runs as user {uid}, who cannot access {} (mode {:o}): set `scratch` in \
                      agent.toml to another directory, such as /var/lib/holdfast-scratch, or grant access: chmod \
                      o+x {0}",
@@ -195,11 +201,9 @@ impl Trial<'_> {
         self.context.set_phase(Phase::Recover);
         let recovery_start = Instant::now();
         let server = self.server();
-        let run_as = server.open_data_dir().map_err(error::to_agent_error)?.owner();
+        let run_as = server.open_data_dir()?.owner();
         let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
-        extensions
-            .and_then(|extensions| server.configure_restored(self.backup, restored, &extensions))
-            .map_err(error::to_agent_error)?;
+        extensions.and_then(|extensions| server.configure_restored(self.backup, restored, &extensions))?;
         // `made_elsewhere` lists the tablespaces that WAL replay would create outside the data directory.
         wal_tablespaces::reject_any(&restored.made_elsewhere)?;
         let network = self.choose_network(run_as, &mut report);
@@ -228,7 +232,7 @@ impl Trial<'_> {
         }
         report.check_ms = millis(checks_start.elapsed());
         verdict::check_conclusive(&report, findings)?;
-        Ok(verdict::completed(report, std::mem::take(findings)))
+        Ok(completed(report, std::mem::take(findings)))
     }
 
     /// Chooses the server's network isolation, and adds a note to the report if this host supports none.
@@ -285,7 +289,7 @@ impl Trial<'_> {
             last_commit_at,
         } = match server.info(&self.login_roles()).await {
             Ok(info) => info,
-            Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
+            Err(error) if error.kind == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
                 for name in [amcheck::NAME, "constraints", "indexes", "rows"] {
                     findings.not_run(name, format!("cannot query the server: {error}"));
@@ -366,11 +370,8 @@ impl Trial<'_> {
 
     /// Returns the roles to try when logging in: the role with which this agent backs up the cluster, if there is one.
     fn login_roles(&self) -> Vec<String> {
-        let configured = holdfast_engine::config::postgres::archiving_section(
-            &self.context.config,
-            &self.context.state,
-            self.source,
-        );
+        let configured =
+            crate::config::archiving_section(&self.context.config, &self.context.state, self.source);
         let settings = configured.and_then(|(_, cluster)| cluster.settings().ok());
         settings
             .and_then(|settings| settings.get_user().map(str::to_owned))
@@ -417,7 +418,7 @@ fn record_recovery(started: &Started, restored: &PostgresReport, findings: &mut 
 enum Failure {
     /// The snapshot itself is at fault.
     Snapshot(RestoreError),
-    Other(AgentError),
+    Other(Fault),
 }
 
 impl Failure {
@@ -425,13 +426,13 @@ impl Failure {
         match error {
             RestoreError::Interrupted => Self::Other(cancelled_error()),
             error if verdict::is_snapshot_fault(&error) => Self::Snapshot(error),
-            error => Self::Other(error::to_agent_error(error)),
+            error => Self::Other(Fault::from(error)),
         }
     }
 }
 
-impl From<AgentError> for Failure {
-    fn from(error: AgentError) -> Self {
+impl From<Fault> for Failure {
+    fn from(error: Fault) -> Self {
         Self::Other(error)
     }
 }

@@ -5,17 +5,14 @@ use crate::{
     detect::PostgresServer,
     source::{rows::IS_COUNTED, server_error},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{
-        account::run_as,
-        denied,
-        host::real_path,
-        record::{AdminLogin, MARKER_PREFIX, Record, read_password},
-        refusal,
-        selector::local_address,
-    },
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_engine::setup::protect::{
+    account::run_as,
+    denied,
+    host::real_path,
+    record::{AdminLogin, MARKER_PREFIX, Record, read_password},
+    refusal,
+    selector::local_address,
 };
 use holdfast_net::retry::Backoff;
 use holdfast_postgres::{StandbyNames, quote};
@@ -59,11 +56,11 @@ impl Admin {
         args: &PostgresArgs,
         record: Option<&Record>,
     ) -> Result<Self> {
-        let mut first = Err(AgentError::Internal("no login was tried".into()));
+        let mut first = Err(fault::internal("no login was tried"));
         for login in AdminLogin::candidates(args.user.as_deref(), args.password_file.as_deref(), record) {
             first = match Self::open(server, &login, DEFAULT_DATABASE).await {
                 // The database is missing, or accepts no connections.
-                Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Conflict) => {
+                Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Conflict) => {
                     Self::open(server, &login, TEMPLATE).await.map_err(|_| error)
                 }
                 result => result,
@@ -103,13 +100,13 @@ impl Admin {
         }
         let next = "specify a superuser with --user, and its password with --password-file";
         let client = log_in(server, settings).await.map_err(|error| {
-            let next = match error.kind() {
+            let next = match error.kind {
                 ErrorKind::Invalid | ErrorKind::Conflict => {
                     "connect to another database, and run: CREATE DATABASE postgres TEMPLATE template0;"
                 }
                 _ => next,
             };
-            refusal(error.kind(), error.to_string(), next)
+            refusal(error.kind, error.to_string(), next)
         })?;
         let this = Self {
             client: Rc::new(client),
@@ -121,7 +118,7 @@ impl Admin {
         }
         this.execute(SESSION_SETUP).await?;
         if real_path(Path::new(&this.setting("data_directory").await?)) != server.data_dir {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "another server answers at the address of {}",
                 server.data_dir.display()
             )));
@@ -169,7 +166,7 @@ impl Admin {
             .await?
             .pop();
         value.and_then(|text| text.parse().ok()).ok_or_else(|| {
-            AgentError::Invalid(format!(
+            fault::invalid(format!(
                 "the server returned an unexpected value for {expression}"
             ))
         })
@@ -220,7 +217,7 @@ impl Admin {
         let mut backoff = Backoff::within(TIMEOUT);
         while !self.is_true(condition).await? {
             if !backoff.pause().await {
-                return Err(AgentError::timeout(problem));
+                return Err(fault::timeout(problem));
             }
         }
         Ok(())
@@ -246,7 +243,7 @@ async fn log_in(server: &PostgresServer, mut settings: Config) -> Result<Client>
                     .set_nonblocking(true)
                     .and_then(|()| tokio::net::UnixStream::from_std(stream))
             })
-            .map_err(AgentError::io("connect to", &socket))?;
+            .map_err(fault::io_at("connect to", &socket))?;
         let (client, connection) = timed(ACTION, settings.connect_raw(stream, NoTls)).await?;
         tokio::spawn(connection);
         return Ok(client);
@@ -265,7 +262,7 @@ async fn timed<T>(
 ) -> Result<T> {
     match tokio::time::timeout(TIMEOUT, call).await {
         Ok(result) => result.map_err(|error| server_error(action, &error)),
-        Err(_) => Err(AgentError::server(
+        Err(_) => Err(fault::server(
             ErrorKind::Timeout,
             action,
             "the server did not respond in time",

@@ -5,16 +5,16 @@
 
 use super::{admin::Admin, role::Roles};
 use crate::{
+    config::CLUSTERS,
     detect::PostgresServer,
     source::{
         node::{POSITION, STANDBYS_QUERY, fork_of},
         slot_name,
     },
 };
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Result, SourceRef, fault};
 use holdfast_engine::{
     detect,
-    error::{AgentError, Result},
     setup::protect::{
         conflict,
         host::Host,
@@ -86,7 +86,8 @@ impl Cluster {
             return Ok(this);
         }
         let own = host.registrar.source(&record.name);
-        let configured = (host.config.postgres.get(&record.name)).and_then(|section| section.source.as_ref());
+        let configured =
+            (CLUSTERS.of(&host.config).get(&record.name)).and_then(|section| section.source.as_ref());
         let mut deadline = None;
         loop {
             let response = this.list(host).await?;
@@ -188,9 +189,7 @@ impl Cluster {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(AgentError::timeout(format!(
-            "`protect` has not finished on {awaited}"
-        )))
+        Err(fault::timeout(format!("`protect` has not finished on {awaited}")))
     }
 
     /// Whether the server continues a source that lists this host, as after an approval or a rebuild of the host.
@@ -298,7 +297,7 @@ fn candidates(host: &Host, record: &Record, roles: &Roles, response: FindCluster
     let sources = response.sources.into_iter().filter(|_| response.accepts_members);
     let candidates = sources.filter_map(|source| {
         let name: SourceRef = source.source.parse().ok()?;
-        let mut sections = host.config.postgres.iter();
+        let mut sections = CLUSTERS.of(&host.config).iter();
         let is_available = match sections.find(|(_, section)| section.source.as_ref() == Some(&name)) {
             Some((section, _)) => *section == record.name,
             None => (host.options.name.as_ref()).is_none_or(|wanted| *wanted == name.source),

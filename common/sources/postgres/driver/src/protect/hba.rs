@@ -6,10 +6,9 @@ use super::{
     role::{admits, shared_marker},
 };
 use crate::{detect::PostgresServer, source::rows::DATABASES_MAX};
-use holdfast_core::HasKind as _;
+use holdfast_core::{HasKind as _, Result};
 use holdfast_engine::{
     config::drop_in::path_text,
-    error::Result,
     running::RunningAgent,
     setup::protect::{
         denied, invalid,
@@ -80,7 +79,7 @@ pub(super) async fn admit(
             "add these lines at its top, and repeat this command:\n{}",
             rules.join("\n")
         );
-        refusal(error.kind(), error.to_string(), next)
+        refusal(error.kind, error.to_string(), next)
     })?;
     let text = format!(
         "Add lines at the top of {}, and reload PostgreSQL:\n{}",

@@ -2,10 +2,13 @@
 //! restored copies share it.
 
 use super::{KIND, logins};
-use crate::{detect::PostgresServer, source::DEFAULT_PORT};
+use crate::{
+    config::{CLUSTERS, is_remote},
+    detect::PostgresServer,
+    source::DEFAULT_PORT,
+};
 use holdfast_core::Name;
 use holdfast_engine::{
-    config::postgres::is_remote,
     detect,
     setup::protect::{
         host::{Host, real_path},
@@ -78,7 +81,7 @@ pub(super) fn section_of<'h, R>(host: &'h Host<R>, server: &PostgresServer) -> O
         };
         is_same_host && settings.get_ports().first().copied().unwrap_or(DEFAULT_PORT) == server.port
     };
-    let mut sections = host.config.postgres.iter();
+    let mut sections = CLUSTERS.of(&host.config).iter();
     sections.find_map(|(name, section)| section.settings().is_ok_and(leads_to_server).then_some(name))
 }
 

@@ -8,11 +8,9 @@ use super::{
     cluster::Cluster,
     role::{Role, Roles, shared_marker},
 };
-use crate::source::test_login;
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use crate::{config::ClusterConfig, source::test_login};
+use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef};
 use holdfast_engine::{
-    config::postgres::ClusterConfig,
-    error::Result,
     setup::protect::{
         host::Host,
         plan::Plan,
@@ -135,7 +133,7 @@ impl Login {
         let attempt = log_in(admin.clone(), section, is_streamed);
         plan.step("Test the role's login, reloading PostgreSQL if necessary", async move {
             match attempt.await {
-                Err(error) if has_other_password && error.kind() == ErrorKind::Denied => Err(refusal(
+                Err(error) if has_other_password && error.kind == ErrorKind::Denied => Err(refusal(
                     ErrorKind::Partial,
                     "not finished: the role was set up for a single server, so this host lacks its password",
                     "repeat `holdfast-agent protect postgres` on the primary's host, and then on this one",
@@ -151,7 +149,7 @@ async fn log_in(admin: Admin, section: ClusterConfig, is_streamed: bool) -> Resu
     let (mut backoff, mut has_reloaded) = (Backoff::within(LOGIN_TIMEOUT), false);
     loop {
         match test_login(&settings, is_streamed).await {
-            Err(error) if error.kind() == ErrorKind::Denied && backoff.pause().await => {}
+            Err(error) if error.kind == ErrorKind::Denied && backoff.pause().await => {}
             result => return result,
         }
         // The user or an interrupted run may have changed `pg_hba.conf` without a reload.

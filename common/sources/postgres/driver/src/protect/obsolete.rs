@@ -6,10 +6,9 @@ use super::{
     role::{Role, Roles, drop_slot},
 };
 use crate::source::slot_name;
-use holdfast_core::SourceRef;
+use holdfast_core::{Result, SourceRef};
 use holdfast_engine::{
     detect,
-    error::Result,
     setup::protect::{
         plan::Plan,
         record::{Origin, Record},

@@ -8,9 +8,9 @@ mod ctl;
 use super::{admin::Admin, role::admits};
 use crate::detect::{PATRONI_FILE, PostgresServer};
 use ctl::Ctl;
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     detect::small_text,
-    error::{AgentError, Result},
     setup::protect::{conflict, plan::Plan, record::MARKER_PREFIX},
 };
 use holdfast_net::retry::Backoff;
@@ -237,7 +237,7 @@ async fn wait_until_applied(cache: &Path, config: &Value) -> Result<()> {
         .any(|key| read(cache).pointer(key) != config.pointer(key))
     {
         if !backoff.pause().await {
-            return Err(AgentError::timeout(
+            return Err(fault::timeout(
                 "Patroni has not applied its cluster's configuration on this node; see its log",
             ));
         }

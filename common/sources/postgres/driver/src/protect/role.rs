@@ -3,14 +3,11 @@
 
 use super::admin::Admin;
 use crate::source::{backup_functions, rows::DATABASES_MAX};
-use holdfast_core::ErrorKind;
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        plan::Plan,
-        record::{MARKER_PREFIX, Record},
-        refusal,
-    },
+use holdfast_core::{ErrorKind, Result};
+use holdfast_engine::setup::protect::{
+    plan::Plan,
+    record::{MARKER_PREFIX, Record},
+    refusal,
 };
 use holdfast_postgres::{PgVersion, quote};
 use postgres_protocol::password::scram_sha_256;

@@ -2,11 +2,8 @@
 
 use super::{admin::Admin, role::Role};
 use crate::source::node::POSITION;
-use holdfast_core::{Size, format_size};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{conflict, invalid, plan::Plan, record::ChangedSetting},
-};
+use holdfast_core::{Result, Size, fault, format_size};
+use holdfast_engine::setup::protect::{conflict, invalid, plan::Plan, record::ChangedSetting};
 use holdfast_postgres::quote;
 use std::path::Path;
 
@@ -48,7 +45,7 @@ pub(super) async fn choose(
     } = request;
     let current = admin.setting(SETTING).await?;
     let wal = data_dir.join("pg_wal");
-    let space = rustix::fs::statvfs(&wal).map_err(AgentError::io("inspect", &wal))?;
+    let space = rustix::fs::statvfs(&wal).map_err(fault::io_at("inspect", &wal))?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
     if current == "-1"
         && earlier.is_none()

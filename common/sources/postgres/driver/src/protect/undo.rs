@@ -9,16 +9,13 @@ use super::{
     slot_limit, wal_keep,
 };
 use crate::detect::PostgresServer;
-use holdfast_core::ErrorKind;
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        conflict,
-        host::{LocalHost, real_path},
-        plan::Plan,
-        record::Record,
-        refusal, selector, withdrawal,
-    },
+use holdfast_core::{ErrorKind, Result};
+use holdfast_engine::setup::protect::{
+    conflict,
+    host::{LocalHost, real_path},
+    plan::Plan,
+    record::Record,
+    refusal, selector, withdrawal,
 };
 
 pub(super) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result<Plan<'a>> {

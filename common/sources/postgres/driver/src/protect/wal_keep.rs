@@ -2,10 +2,8 @@
 //! promotion, and its first checkpoint could otherwise remove WAL that was not stored.
 
 use super::admin::Admin;
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{plan::Plan, record::Record},
-};
+use holdfast_core::Result;
+use holdfast_engine::setup::protect::{plan::Plan, record::Record};
 use std::path::Path;
 
 const KEPT_MIB: u64 = 512;

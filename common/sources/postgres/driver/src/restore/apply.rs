@@ -29,13 +29,13 @@ use super::{
         wal_tablespaces::{self, WalTablespaces},
     },
 };
+use crate::restore::error::PostgresError;
 use holdfast_core::UnixMillis;
 use holdfast_fs::open_dir;
 use holdfast_postgres::{MadeTablespace, Segment, StandbyLimits, WalSurvey};
 use holdfast_restore::{
     BlobOpener, Layout, Owners, Renumbered, RestoreOptions, RestoreReport, Result, Snapshot,
-    error::{check_cancelled, postgres::PostgresError},
-    files::Destination,
+    error::check_cancelled, files::Destination,
 };
 use std::{
     collections::BTreeSet,

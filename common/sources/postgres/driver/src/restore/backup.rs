@@ -1,6 +1,7 @@
 //! Detects a PostgreSQL backup in a snapshot, and reads and validates its metadata files.
 
 use super::{BACKUP, DATA, Manifest, TABLESPACES, WAL};
+use crate::restore::error::PostgresError;
 use holdfast_core::{
     UnixMillis,
     limits::{PG_BACKUP_LABEL_MAX, PG_HISTORY_MAX, PG_TABLESPACE_MAP_MAX},
@@ -9,7 +10,7 @@ use holdfast_postgres::{
     BackupLabel, CONTROL_FILE_LEN, ControlFile, Segment, StandbyLimits, TimelineHistory, WalFile,
 };
 use holdfast_repo::EntryKind;
-use holdfast_restore::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
+use holdfast_restore::{BlobOpener, Result, Snapshot};
 use std::path::PathBuf;
 
 /// Maximum size of `backup.json`. It allows for thousands of tablespaces and damaged blocks.

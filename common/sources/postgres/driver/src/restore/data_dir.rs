@@ -7,13 +7,10 @@ use super::{
     files::{self, Owner},
     wal::directory,
 };
+use crate::restore::error::PostgresError;
 use holdfast_fs::{open_dir, open_file};
 use holdfast_process::RunAs;
-use holdfast_restore::{
-    Result,
-    error::{io_error, postgres::PostgresError},
-    target_dir,
-};
+use holdfast_restore::{Result, error::io_error, target_dir};
 use rustix::{
     fs::{self, Mode, OFlags},
     io::Errno,

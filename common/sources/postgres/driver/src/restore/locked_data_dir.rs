@@ -9,9 +9,10 @@ use super::{
     node_settings,
     plan::{Plan, StartMode, inspect},
 };
+use crate::restore::error::PostgresError;
 use holdfast_fs::{open_below, open_dir};
 use holdfast_postgres::{CONTROL_FILE_LEN, Recovery, RecoveryMode, SystemId};
-use holdfast_restore::{AllowedTargets, RestoreError, Result, error::postgres::PostgresError, target_dir};
+use holdfast_restore::{AllowedTargets, RestoreError, Result, target_dir};
 use rustix::{
     fs::{self, AtFlags, FlockOperation, Mode, OFlags},
     io::Errno,

@@ -1,7 +1,7 @@
 //! Parses `backup.json`, in which the agent describes a physical backup.
 
-use holdfast_postgres::{Lsn, SegmentSize, SystemId, TimelineId};
-use holdfast_restore::error::postgres::PostgresError;
+use crate::restore::error::PostgresError;
+use holdfast_postgres::{Lsn, PgError, SegmentSize, SystemId, TimelineId};
 use serde::Deserialize;
 
 /// The supported format versions. Both have the same fields. Version 2 marks a backup of a standby, which a reader that
@@ -162,13 +162,15 @@ impl TryFrom<RawManifest> for Manifest {
                 )));
             }
         }
-        let (start_lsn, stop_lsn): (Lsn, Lsn) =
-            (start_lsn.parse().map_err(bad)?, stop_lsn.parse().map_err(bad)?);
+        let (start_lsn, stop_lsn): (Lsn, Lsn) = (
+            start_lsn.parse().map_err(PgError::from).map_err(bad)?,
+            stop_lsn.parse().map_err(PgError::from).map_err(bad)?,
+        );
         if stop_lsn < start_lsn {
             return Err(PostgresError::bad("it ends before it starts"));
         }
         Ok(Self {
-            system_id: system_id.parse().map_err(bad)?,
+            system_id: system_id.parse().map_err(PgError::from).map_err(bad)?,
             version,
             server_version,
             wal_segment_size: SegmentSize::new(wal_segment_size).map_err(bad)?,

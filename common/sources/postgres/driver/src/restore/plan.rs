@@ -12,8 +12,8 @@ pub(super) mod tablespace_map;
 pub(super) mod user_files;
 
 use super::{Manifest, Request, Tablespace, manifest::LOCATION_MAX};
+use crate::restore::error::PostgresError;
 use holdfast_postgres::SystemId;
-use holdfast_restore::error::postgres::PostgresError;
 use std::{
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt as _,

@@ -6,10 +6,11 @@
 //! - `configuration.json`, which records the original paths
 
 use super::{BACKUP, plan::owner_view::OwnerView};
+use crate::restore::error::PostgresError;
 use holdfast_core::limits::PG_SETTINGS_MAX;
 use holdfast_postgres::{ConfigFiles as _, ConfigSyntax, FlatConfig, SettingsFile};
 use holdfast_process::RunAs;
-use holdfast_restore::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
+use holdfast_restore::{BlobOpener, Result, Snapshot};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,

@@ -12,16 +12,11 @@ pub mod scratch_settings;
 mod start_log;
 
 use super::{DataDir, wal::replay_end};
+use crate::restore::error::{PostgresError, program_dirs::package_bin_dirs};
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
 use holdfast_process::{Network, RunAs};
-use holdfast_restore::{
-    RestoreError, Result,
-    error::{
-        io_error,
-        postgres::{PostgresError, program_dirs::package_bin_dirs},
-    },
-};
+use holdfast_restore::{RestoreError, Result, error::io_error};
 use process::is_running;
 use start_log::{LOG, QUOTED_LEN_MAX, StartLog};
 use std::{

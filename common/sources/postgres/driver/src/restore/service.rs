@@ -7,10 +7,8 @@ use super::{
     saved_config::{FILE_SETTINGS, MAIN_CONF},
     tablespace_targets,
 };
-use holdfast_engine::{
-    error::{AgentError, Result, error_with_hint},
-    setup::server::{ServerSetup, Settings, SettingsFile},
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::setup::server::{ServerSetup, Settings, SettingsFile};
 use holdfast_postgres::{ConfigSyntax, FlatConfig};
 use holdfast_process::{Network, RunAs};
 use holdfast_restore::{BlobOpener, Owners, RestoreError, Snapshot, client::Place};
@@ -78,13 +76,10 @@ impl ServerSetup for PackagedService {
         opener: &mut BlobOpener,
         is_restored: &dyn Fn(&Path) -> bool,
     ) -> Result<Settings> {
-        let Some(saved) = SavedConfig::read(opener, snapshot).map_err(error_with_hint)? else {
+        let Some(saved) = SavedConfig::read(opener, snapshot)? else {
             return Ok(Settings::default());
         };
-        let owner = owner::of(snapshot, Owners::ByName)
-            .map_err(error_with_hint)?
-            .0
-            .run_as();
+        let owner = owner::of(snapshot, Owners::ByName)?.0.run_as();
         let present = SavedConfig::collect(saved.paths.clone(), owner)
             .map(|found| found.contents)
             .unwrap_or_default();
@@ -152,11 +147,11 @@ impl ServerSetup for PackagedService {
             .args(["stop", "--mode=fast", "--timeout", STOP_TIMEOUT, "-D"])
             .arg(dir)
             .current_dir("/");
-        let output = command.output().map_err(AgentError::io("run", &program))?;
+        let output = command.output().map_err(fault::io_at("run", &program))?;
         if output.status.success() {
             return Ok(());
         }
-        Err(AgentError::conflict(format!(
+        Err(fault::conflict(format!(
             "the server in {} did not stop: {}",
             dir.display(),
             String::from_utf8_lossy(&output.stderr).trim()

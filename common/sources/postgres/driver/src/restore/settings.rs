@@ -12,12 +12,13 @@ use super::{
     plan::owner_view::OwnerView,
     saved_config::{FILE_SETTINGS, LOCATION_SETTINGS, MAIN_CONF},
 };
+use crate::restore::error::PostgresError;
 use holdfast_core::{limits::PG_SETTINGS_MAX, shell};
 use holdfast_postgres::{
     ConfigSyntax, FlatConfig, Isolation, Location, PRODUCTION_NOTE, PgError, Recovery, RecoveryMode,
     ServerRole, SettingsFile, StandbyLimits, adjust_settings,
 };
-use holdfast_restore::{Result, error::postgres::PostgresError};
+use holdfast_restore::Result;
 use node::Configuration;
 use rustix::fs::{self, AtFlags};
 use std::{os::fd::BorrowedFd, path::Path};

@@ -3,12 +3,10 @@
 
 mod refusals;
 
-use crate::restore::{Backup, PostgresReport, Request, StartMode, restore};
+use crate::restore::{Backup, PostgresReport, Request, StartMode, error::PostgresError, restore};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
-use holdfast_restore::{
-    AllowedTargets, RestoreError, RestoreOptions, Snapshot, error::postgres::PostgresError, testing::*,
-};
+use holdfast_restore::{AllowedTargets, RestoreError, RestoreOptions, Snapshot, testing::*};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -196,11 +194,8 @@ impl Fixture {
         restore(&self.snapshot, &self.backup, request, RestoreOptions::default()).await
     }
 
-    async fn expect_refusal(&self, mapped: Option<&str>, in_place: bool) -> PostgresError {
-        match self.run(mapped, in_place).await {
-            Err(RestoreError::Postgres(error)) => error,
-            other => panic!("{other:?}"),
-        }
+    async fn expect_refusal(&self, mapped: Option<&str>, in_place: bool) -> RestoreError {
+        self.run(mapped, in_place).await.unwrap_err()
     }
 
     fn read(&self, path: &str) -> Vec<u8> {
@@ -259,13 +254,13 @@ async fn cluster_is_restored_with_original_or_mapped_tablespaces() {
 
     // Both targets are now occupied.
     assert!(matches!(
-        fixture.expect_refusal(None, false).await,
-        PostgresError::NotEmpty { .. }
+        fixture.expect_refusal(None, false).await.downcast(),
+        Some(PostgresError::NotEmpty { .. })
     ));
     fs::remove_dir_all(fixture.data_dir()).unwrap();
     let error = fixture.expect_refusal(None, false).await;
     assert!(
-        matches!(error, PostgresError::TablespaceNotEmpty { .. }),
+        matches!(error.downcast(), Some(PostgresError::TablespaceNotEmpty { .. })),
         "{error}"
     );
     assert!(
@@ -329,16 +324,16 @@ async fn interrupted_restore_has_no_control_file_and_resumes() {
     .unwrap();
 
     assert!(matches!(
-        fixture.expect_refusal(Some("moved"), false).await,
-        PostgresError::NotEmpty { .. }
+        fixture.expect_refusal(Some("moved"), false).await.downcast(),
+        Some(PostgresError::NotEmpty { .. })
     ));
     // Resuming with a different tablespace directory is refused unless that is empty.
     let other = fixture.dir.join("other");
     fs::create_dir_all(&other).unwrap();
     fs::write(other.join("precious"), "precious").unwrap();
     assert!(matches!(
-        fixture.expect_refusal(Some("other"), true).await,
-        PostgresError::TablespaceNotEmpty { .. }
+        fixture.expect_refusal(Some("other"), true).await.downcast(),
+        Some(PostgresError::TablespaceNotEmpty { .. })
     ));
     let result = fixture.run(Some("moved"), true).await.unwrap();
     assert!(result.complete && result.plan.begin == StartMode::Resume && result.wal_aside.is_none());
@@ -372,8 +367,8 @@ async fn an_older_state_of_the_same_cluster_is_replaced() {
     )
     .unwrap();
     assert!(matches!(
-        fixture.expect_refusal(None, true).await,
-        PostgresError::Running { .. }
+        fixture.expect_refusal(None, true).await.downcast(),
+        Some(PostgresError::Running { .. })
     ));
     assert!(fixture.has("global/pg_control"));
     // No process has this PID.
@@ -433,8 +428,8 @@ async fn unrelated_directories_are_never_overwritten() {
     fs::create_dir_all(to.join("global")).unwrap();
     fs::write(to.join("letters"), "precious").unwrap();
     assert!(matches!(
-        fixture.expect_refusal(None, true).await,
-        PostgresError::Foreign { .. }
+        fixture.expect_refusal(None, true).await.downcast(),
+        Some(PostgresError::Foreign { .. })
     ));
     // Another PostgreSQL cluster's control file: change the system ID, and update the checksum at offset 288.
     let mut other = control();
@@ -443,8 +438,8 @@ async fn unrelated_directories_are_never_overwritten() {
     other[288..292].copy_from_slice(&sum.to_le_bytes());
     fs::write(to.join("global/pg_control"), &other).unwrap();
     assert!(matches!(
-        fixture.expect_refusal(None, true).await,
-        PostgresError::OtherCluster { .. }
+        fixture.expect_refusal(None, true).await.downcast(),
+        Some(PostgresError::OtherCluster { .. })
     ));
     // A directory with an unreadable control file is refused too.
     fs::write(to.join("global/pg_control"), &control()[..8000]).unwrap();

@@ -18,18 +18,11 @@ use super::{
     },
     programs,
 };
+use crate::restore::error::{PostgresError, failure_log::redacted_fatal_message};
 use directory::TrialDir;
 use holdfast_postgres::{RESTORED_SETTING, is_on, isolating_settings};
 use holdfast_process::{RunAs, Signal, spawn_group, supervise};
-use holdfast_restore::{
-    BlobOpener, Owners, Result, Snapshot,
-    endpoint::Endpoint,
-    error::{
-        io_error,
-        postgres::{PostgresError, failure_log::redacted_fatal_message},
-    },
-    shown,
-};
+use holdfast_restore::{BlobOpener, Owners, Result, Snapshot, endpoint::Endpoint, error::io_error, shown};
 use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},

@@ -10,6 +10,7 @@ pub(super) mod replay_end;
 pub(super) mod source;
 pub(super) mod standby_gap;
 mod streamed;
+pub(super) mod streamed_files;
 mod target;
 pub(super) mod timelines;
 pub(super) mod wal_tablespaces;

@@ -22,15 +22,17 @@ use super::{
     server::{CONTAINER_ADVICE, Server, Tablespace},
     session::Session,
 };
+use crate::{
+    config::{ServerFiles, ServerSettings},
+    selection::pages::PageWatch,
+};
 use backup_mode::BackupStopResult;
 use directories::ClusterDirs;
-use holdfast_core::{Clock as _, ErrorKind, SystemClock, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{Clock as _, ErrorKind, Result, SystemClock, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
-    config::{ServerFiles, ServerSettings},
     engine::{Outcome, Stats, record_problem},
-    error::{AgentError, Result},
-    selection::{Selection, postgres::pages::PageWatch},
+    selection::Selection,
 };
 use holdfast_postgres::{
     BackupLabel, Cluster, ControlFile, Lsn, PageCheck, Segment, SegmentSize, SystemId, TablespaceMap,
@@ -368,14 +370,14 @@ fn check_control(server: &Server, control: &ControlFile, start: Lsn) -> Result<(
     } else {
         return Ok(());
     };
-    Err(AgentError::Server {
-        action: "back up the PostgreSQL server",
-        message: format!(
+    Err(fault::server(
+        ErrorKind::Invalid,
+        "back up the PostgreSQL server",
+        format!(
             "the files in {} do not belong to the connected server: {reason}; {CONTAINER_ADVICE}",
             server.data_directory.display()
         ),
-        kind: ErrorKind::Invalid,
-    })
+    ))
 }
 
 /// Checks that the backup label and tablespace map agree with the state observed at the start.
@@ -393,7 +395,7 @@ fn check_label_and_map(stopped: &BackupStopResult, backup: &StartedBackup) -> Re
     } else {
         return Ok(());
     };
-    Err(AgentError::server(
+    Err(fault::server(
         ErrorKind::Conflict,
         "back up the PostgreSQL server",
         reason,
@@ -461,11 +463,11 @@ fn check_all_read(outcome: &Outcome, expected: [usize; 2]) -> Result<()> {
     let reason = outcome.problems.first().map_or_else(String::new, |problem| {
         format!(": {}: {}", problem.path.escape_ascii(), problem.reason)
     });
-    Err(AgentError::Server {
-        action: "back up the PostgreSQL server",
-        message: format!("some of its WAL could not be read{reason}"),
-        kind: ErrorKind::Io,
-    })
+    Err(fault::server(
+        ErrorKind::Io,
+        "back up the PostgreSQL server",
+        format!("some of its WAL could not be read{reason}"),
+    ))
 }
 
 /// Merges the outcomes of two passes.

@@ -10,16 +10,15 @@ use super::{
     session::{Session, column},
     stream,
 };
-use crate::source::wal::{check_caller, user_name};
-use findings::{Facts, PushCommand, WalSpace, findings};
-use holdfast_core::SourceRef;
-use holdfast_engine::{
-    config::{Config, ServerFiles, postgres::ClusterConfig},
-    error::{AgentError, Result},
-    selection::check_allowed,
+use crate::{
+    config::{ClusterConfig, ServerFiles},
+    restore::error::program_dirs::package_bin_dirs,
+    source::wal::{check_caller, user_name},
 };
+use findings::{Facts, PushCommand, WalSpace, findings};
+use holdfast_core::{Fault, Result, SourceRef};
+use holdfast_engine::{config::Config, selection::check_allowed};
 use holdfast_postgres::{Layout, Place};
-use holdfast_restore::error::postgres::program_dirs::package_bin_dirs;
 use std::{
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
@@ -117,7 +116,7 @@ async fn collect_facts(
     let target_row = session.row(action, RECOVERY_TARGET_QUERY, &[]).await?;
     let workers_row = session.row(action, WORKERS_ISOLATED_QUERY, &[]).await?;
     let archiver = session.row(action, ARCHIVER_QUERY, &[]).await?;
-    let is_on = |index| Ok::<_, AgentError>(column::<&str>(&row, index)? == "on");
+    let is_on = |index| Ok::<_, Fault>(column::<&str>(&row, index)? == "on");
     let library: Option<&str> = column(&library_row, 0)?;
     let last_failed: Option<&str> = column(&archiver, 0)?;
     let command = column::<&str>(&row, 1)?;

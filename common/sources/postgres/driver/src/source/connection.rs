@@ -8,16 +8,15 @@ pub use logical::LogicalConnection;
 pub(super) use observer::observer_settings;
 pub(super) use shutdown::wait_for_shutdown;
 
-use crate::source::{
-    session::{CANCEL_TIMEOUT, kind_of},
-    socket::{self, Socket},
+use crate::{
+    config::ServerSettings,
+    source::{
+        session::{CANCEL_TIMEOUT, kind_of},
+        socket::{self, Socket},
+    },
 };
 use bytes::{Bytes, BytesMut};
-use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
-use holdfast_engine::{
-    config::ServerSettings,
-    error::{AgentError, Result},
-};
+use holdfast_core::{Clock as _, ErrorKind, Fault, HasKind as _, Result, SystemClock};
 use holdfast_postgres::{
     Authentication, Leg, Lsn, ServerIdentity, ServerMessage, TimelineHistory, TimelineId, standby_status,
 };
@@ -85,7 +84,7 @@ impl ReplicationConnection {
                 this.log_in(settings, name, replication, database).await,
                 &settings.repair_advice,
             ) {
-                (Err(error), Some(repair)) if error.kind() == ErrorKind::Denied => {
+                (Err(error), Some(repair)) if error.kind == ErrorKind::Denied => {
                     Err(denied(&format!("{error}; {repair}")))
                 }
                 (result, _) => result.map(|()| this),
@@ -180,7 +179,7 @@ impl ReplicationConnection {
         match self.history_file(timeline).await {
             Ok(content) => Ok(TimelineHistory::parse(timeline, &content)?),
             // Without a history file, the server also assumes that the timeline has no ancestors.
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(TimelineHistory::root(timeline)),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(TimelineHistory::root(timeline)),
             Err(error) => Err(error),
         }
     }
@@ -388,7 +387,7 @@ async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Converts an error that the server reported. A missing WAL file is `NotFound`.
-pub(super) fn server_error(code: &str, text: String) -> AgentError {
+pub(super) fn server_error(code: &str, text: String) -> Fault {
     if code == SqlState::CANNOT_CONNECT_NOW.code() {
         return unavailable(format!("{}: {text}", shutdown::NOT_ACCEPTING));
     }
@@ -404,19 +403,19 @@ pub(super) fn server_error(code: &str, text: String) -> AgentError {
     )
 }
 
-pub(super) fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
-    AgentError::fault(kind, message)
+pub(super) fn failure(kind: ErrorKind, message: impl std::fmt::Display) -> Fault {
+    Fault::new(kind, message)
 }
 
-pub(super) fn unavailable(message: impl Into<String>) -> AgentError {
+pub(super) fn unavailable(message: impl std::fmt::Display) -> Fault {
     failure(ErrorKind::Unavailable, message)
 }
 
-fn denied(message: &str) -> AgentError {
+fn denied(message: &str) -> Fault {
     failure(ErrorKind::Denied, message)
 }
 
-fn connection_error(error: io::Error) -> AgentError {
+fn connection_error(error: io::Error) -> Fault {
     let kind = match error.kind() {
         io::ErrorKind::PermissionDenied => ErrorKind::Denied,
         _ => ErrorKind::Unavailable,

@@ -12,15 +12,12 @@ pub use records::Records;
 use super::{Finding, slot_name};
 use async_trait::async_trait;
 use futures::future::join_all;
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
 use holdfast_dump::{
     DumpError,
     hosts::{Answer, HostState, choose},
 };
-use holdfast_engine::{
-    error::{AgentError, Result},
-    follow::FollowerReport,
-};
+use holdfast_engine::follow::FollowerReport;
 use parking_lot::Mutex;
 use std::{path::Path, time::Duration};
 
@@ -97,13 +94,13 @@ impl<H: Host> Hosts<H> {
     }
 
     /// Repeats [`Self::follow`] until it chooses another host than `current`, whose connections may only hang.
-    pub async fn watch(&self, current: &H) -> AgentError {
+    pub async fn watch(&self, current: &H) -> Fault {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Ok(primary) = self.follow().await
                 && !std::ptr::eq(primary, current)
             {
-                return AgentError::unavailable(format!("the primary is now {}", primary.name()));
+                return fault::unavailable(format!("the primary is now {}", primary.name()));
             }
         }
     }
@@ -127,7 +124,7 @@ impl<H: Host> Hosts<H> {
     pub async fn drop_slots(&self) -> Result<()> {
         let results = join_all(self.all.iter().map(|host| host.drop_slot(&self.source))).await;
         for (host, result) in self.all.iter().zip(results) {
-            result.map_err(|error| AgentError::fault(error.kind(), format!("{}: {error}", host.name())))?;
+            result.map_err(|error| Fault::new(error.kind, format!("{}: {error}", host.name())))?;
         }
         self.forget_slot();
         Ok(())
@@ -188,7 +185,7 @@ impl<H: Host> Hosts<H> {
         let states = join_all(self.all.iter().map(|host| host.state(&slot))).await;
         Vec::from_iter(self.all.iter().zip(states).map(|(host, state)| Answer {
             host: host.name(),
-            state: state.map_err(|error| DumpError::new(error.kind(), error.to_string())),
+            state: state.map_err(|error| DumpError::new(error.kind, error.to_string())),
         }))
     }
 

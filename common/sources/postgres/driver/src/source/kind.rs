@@ -6,17 +6,21 @@ use super::{
     hosts::{Hosts, PhysicalHost},
     node, stale_standby,
 };
-use crate::source::{
-    self as postgres, BackupContext, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup,
-    WalFollower,
+use crate::{
+    config::{ServerFiles, uses_replication},
+    source::{
+        self as postgres, BackupContext, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup,
+        WalFollower,
+    },
 };
 use async_trait::async_trait;
-use holdfast_core::SourceRef;
+use holdfast_core::{
+    Fault, Result, SourceRef,
+    fault::{self, Origin},
+};
 use holdfast_engine::{
-    config::{ServerFiles, postgres::uses_replication},
     driver::AgentDriver,
     engine::Outcome,
-    error::{AgentError, Result},
     follow::FollowerContext,
     job_context::{JobContext, Phase},
     selection::Selection,
@@ -86,8 +90,8 @@ impl SourceKind for Postgres {
         let (config, agent_name) = (&context.config, &context.state.membership.name);
         // Find the source name that `archive_command` must use, and the name of the section in `agent.toml`. For
         // another agent's source, both are the name of the local section.
-        let section = holdfast_engine::config::postgres::section_of(config, agent_name, source)
-            .filter(|_| source.agent != *agent_name);
+        let section =
+            crate::config::section_of(config, agent_name, source).filter(|_| source.agent != *agent_name);
         let (push_name, name) = section
             .map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
                 (name.as_str(), name.as_str())
@@ -95,12 +99,7 @@ impl SourceKind for Postgres {
         let check_request = postgres::CheckRequest {
             source: push_name,
             name,
-            cluster: holdfast_engine::config::postgres::cluster_of(
-                config,
-                agent_name,
-                source,
-                &spec.cluster,
-            )?,
+            cluster: crate::config::cluster_of(config, agent_name, source, &spec.cluster)?,
             config,
             full_name: source,
             streaming: &spec.streaming,
@@ -132,8 +131,9 @@ impl Follower for WalFollower {
 }
 
 /// Adds the failing instant restores that may be the reason why the server is unreachable.
-fn explain_outage(context: &JobContext, source: &SourceRef, mut error: AgentError) -> AgentError {
-    if let AgentError::Server { message, .. } = &mut error {
+fn explain_outage(context: &JobContext, source: &SourceRef, mut error: Fault) -> Fault {
+    if error.origin == Origin::External {
+        let message = &mut error.message;
         let servers = &context.state.servers;
         let own_dir = servers.get(source).and_then(|record| record.data_directory);
         let restores = servers.instant_restores.borrow().clone();
@@ -151,14 +151,13 @@ fn explain_outage(context: &JobContext, source: &SourceRef, mut error: AgentErro
 
 fn hosts_of(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Hosts<PhysicalHost>> {
     let agent_name = &context.state.membership.name;
-    let cluster =
-        holdfast_engine::config::postgres::cluster_of(&context.config, agent_name, source, &spec.cluster)?;
+    let cluster = crate::config::cluster_of(&context.config, agent_name, source, &spec.cluster)?;
     let servers = &context.state.servers;
     servers.update(source, |record| record.section = spec.cluster.parse().ok());
     servers.refresh.notify_one();
     let settings = cluster.settings_for(spec)?;
     if settings.files == ServerFiles::Inaccessible && !uses_replication(spec)? {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "the server of {source} is on another host, so the agent cannot read its files; set `method: replication` \
              in the source, or `data_directory` in agent.toml if the server is a container with a volume on this host"
         )));

@@ -4,7 +4,8 @@ use super::{
     CheckRequest, FileCapture, Finding, ServerIdentity, StoredBackup,
     backup::{self, BackupContext},
 };
-use holdfast_engine::{engine::Stats, error::Result};
+use holdfast_core::Result;
+use holdfast_engine::engine::Stats;
 use std::{
     path::PathBuf,
     sync::{Arc, atomic::AtomicBool},

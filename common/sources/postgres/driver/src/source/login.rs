@@ -1,7 +1,7 @@
 //! Diagnoses logins that do not yield a dedicated server session: detects connection poolers, and gives advice when
 //! the server rejects the agent.
 
-use holdfast_engine::config::ServerSettings;
+use crate::config::ServerSettings;
 use holdfast_postgres::quote;
 use tokio::io::AsyncReadExt as _;
 use tokio_postgres::{

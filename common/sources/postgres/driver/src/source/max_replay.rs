@@ -1,10 +1,8 @@
 //! The `max_replay` that `protect` chooses for a new source.
 
 use super::{Session, column};
-use holdfast_engine::{
-    config::{ServerFiles, postgres::ClusterConfig},
-    error::Result,
-};
+use crate::config::{ClusterConfig, ServerFiles};
+use holdfast_core::Result;
 use std::sync::Arc;
 
 /// Returns the default in MiB. A server starts a checkpoint after about half of `max_wal_size`, so backups at that

@@ -4,14 +4,10 @@ use super::{
     connection::ReplicationConnection,
     session::{Session, column},
 };
-use holdfast_core::{ErrorKind, SourceRef};
-use holdfast_engine::{
-    config::ServerSettings,
-    error::{AgentError, Result},
-    journal::wire,
-    remote::data_client,
-};
-use holdfast_net::{Fault, client::Connection};
+use crate::config::ServerSettings;
+use holdfast_core::{ErrorKind, Result, SourceRef, fault};
+use holdfast_engine::{journal::wire, remote::data_client};
+use holdfast_net::{client::Connection, status::from_status};
 use holdfast_postgres::{Lsn, RESTORED_SETTING, TimelineHistory};
 use holdfast_proto::{
     node_role,
@@ -60,7 +56,7 @@ pub(super) async fn observe(settings: &ServerSettings, is_member: bool) -> Datab
 }
 
 async fn timed<T>(query: impl Future<Output = Result<T>>) -> Result<T> {
-    let timeout = || AgentError::server(ErrorKind::Timeout, ACTION, "the server did not respond in time");
+    let timeout = || fault::server(ErrorKind::Timeout, ACTION, "the server did not respond in time");
     tokio::time::timeout(TIMEOUT, query)
         .await
         .map_err(|_| timeout())?
@@ -117,7 +113,7 @@ pub(super) async fn reject_if_superseded(
         generation: None,
     };
     let response = data_client(controller.clone()).browse_journal(request).await;
-    let files = response.map_err(Fault::from)?.into_inner().files;
+    let files = response.map_err(from_status)?.into_inner().files;
     if !files.iter().any(|file| file.name.ends_with(".history")) {
         return Ok(());
     }
@@ -125,9 +121,5 @@ pub(super) async fn reject_if_superseded(
         "it is on timeline {timeline}, but its cluster has continued on a later one. Back up another member or, if \
          this is the real primary, stop the other one and run `holdfastctl journal reset {source}`"
     );
-    Err(AgentError::server(
-        ErrorKind::Conflict,
-        "back up the server",
-        text,
-    ))
+    Err(fault::server(ErrorKind::Conflict, "back up the server", text))
 }

@@ -1,7 +1,8 @@
 //! A quick query to a source's PostgreSQL server that identifies its cluster and finds out whether it archives WAL.
 
 use super::{Session, column};
-use holdfast_engine::{config::postgres::ClusterConfig, error::Result};
+use crate::config::ClusterConfig;
+use holdfast_core::Result;
 use holdfast_postgres::SystemId;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 

@@ -8,11 +8,8 @@ use super::{
     server::{BackupBlocker, ServerOverview},
     stream::{connection_finding, slot_name},
 };
-use holdfast_core::SourceRef;
-use holdfast_engine::{
-    config::{ServerFiles, postgres::ClusterConfig},
-    error::Result,
-};
+use crate::config::{ClusterConfig, ServerFiles};
+use holdfast_core::{Result, SourceRef};
 use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION, StandbyNames};
 use std::{path::PathBuf, sync::Arc};
 

@@ -5,7 +5,7 @@ use super::{
     BackupContext, Finding,
     session::{Session, column},
 };
-use holdfast_engine::error::Result;
+use holdfast_core::Result;
 use holdfast_postgres::quote;
 use std::time::Duration;
 

@@ -2,11 +2,8 @@
 //! up.
 
 use super::session::{Session, column};
-use holdfast_core::ErrorKind;
-use holdfast_engine::{
-    config::ServerFiles,
-    error::{AgentError, Result},
-};
+use crate::config::ServerFiles;
+use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_postgres::{PgVersion, SystemId, quote};
 use std::path::{Path, PathBuf};
 
@@ -171,7 +168,7 @@ impl Server {
             None => overview.into_server(session).await,
             Some(BackupBlocker { what, why, fix, kind }) => {
                 let message = format!("{what}: {why}: {fix}");
-                Err(AgentError::server(kind, "back up the PostgreSQL server", message))
+                Err(fault::server(kind, "back up the PostgreSQL server", message))
             }
         }
     }
@@ -201,16 +198,16 @@ impl Server {
 pub(super) fn resolve_data_dir(dir: &Path) -> Result<PathBuf> {
     // A directory with the path that a container uses can also exist on the host.
     if dir.join("PG_VERSION").try_exists().is_ok_and(|exists| !exists) {
-        return Err(AgentError::Server {
-            action: "open the PostgreSQL server's data directory",
-            message: format!(
+        return Err(fault::server(
+            ErrorKind::NotFound,
+            "open the PostgreSQL server's data directory",
+            format!(
                 "{} is not a data directory on this host; {CONTAINER_ADVICE}",
                 dir.display()
             ),
-            kind: ErrorKind::NotFound,
-        });
+        ));
     }
-    dir.canonicalize().map_err(AgentError::io("open", dir))
+    dir.canonicalize().map_err(fault::io_at("open", dir))
 }
 
 /// Returns the signatures of the SQL functions that start and stop a backup in this version.

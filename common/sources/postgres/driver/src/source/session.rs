@@ -1,15 +1,11 @@
 //! A SQL session with a PostgreSQL server. Its queries can be cancelled, and the loss of its connection is detected.
 
 use super::{login, socket};
-use crate::source::wal::user_name;
+use crate::{config::ServerSettings, source::wal::user_name};
 use futures::{FutureExt as _, future::BoxFuture};
-use holdfast_core::{ErrorKind, text::is_blank};
+use holdfast_core::{ErrorKind, Fault, Result, fault, text::is_blank};
 use holdfast_dump::connection::DEFAULT_PORT;
-use holdfast_engine::{
-    cancel::cancelled,
-    config::ServerSettings,
-    error::{AgentError, Result},
-};
+use holdfast_engine::cancel::cancelled;
 use std::{
     error::Error as _,
     io,
@@ -70,7 +66,7 @@ impl Session {
             .cancellable("set up the session", login::is_pooled(&session.client))
             .await?;
         if is_pooled {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "{} is a connection pooler such as pgbouncer, but a backup needs a dedicated session; set \
                  `connection` in agent.toml to the server's own port and socket directory (lines 4 and 5 of its \
                  postmaster.pid)",
@@ -105,12 +101,12 @@ impl Session {
     }
 
     /// Returns the error for a session that ended too early.
-    pub fn lost() -> AgentError {
-        AgentError::Server {
-            action: "keep the PostgreSQL session open",
-            message: "it was closed before the backup finished; see the server log".into(),
-            kind: ErrorKind::Unavailable,
-        }
+    pub fn lost() -> Fault {
+        fault::server(
+            ErrorKind::Unavailable,
+            "keep the PostgreSQL session open",
+            "it was closed before the backup finished; see the server log",
+        )
     }
 
     /// Waits for a query's result. If the job is cancelled first, it also cancels the query on the server.
@@ -128,7 +124,7 @@ impl Session {
                     self.client.cancel_token().cancel_query_raw(socket, NoTls).await.ok()
                 };
                 let _ = tokio::time::timeout(CANCEL_TIMEOUT, request).await;
-                Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
+                Err(fault::interrupted("the job was cancelled or its lease expired"))
             }
         }
     }
@@ -149,13 +145,15 @@ async fn connect(settings: &ServerSettings) -> Result<(Client, Connection)> {
         .unwrap_or(TLS_CONNECT_TIMEOUT);
     let opened = tokio::time::timeout(timeout, socket::open(settings)).await;
     let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let socket = opened.map_err(|error| AgentError::Server {
-        action: CONNECT_ACTION,
-        message: format!("{error} ({})", describe_endpoints(settings)),
-        kind: match error.kind() {
-            io::ErrorKind::PermissionDenied => ErrorKind::Denied,
-            _ => ErrorKind::Unavailable,
-        },
+    let socket = opened.map_err(|error| {
+        fault::server(
+            match error.kind() {
+                io::ErrorKind::PermissionDenied => ErrorKind::Denied,
+                _ => ErrorKind::Unavailable,
+            },
+            CONNECT_ACTION,
+            format!("{error} ({})", describe_endpoints(settings)),
+        )
     })?;
     // The socket is already encrypted, so the driver must not negotiate TLS again.
     let login = settings.connect_raw(socket, NoTls).await;
@@ -164,9 +162,10 @@ async fn connect(settings: &ServerSettings) -> Result<(Client, Connection)> {
 }
 
 /// Converts a failed login, and adds advice.
-fn login_error(settings: &ServerSettings, error: &tokio_postgres::Error) -> AgentError {
+fn login_error(settings: &ServerSettings, error: &tokio_postgres::Error) -> Fault {
     let mut failure = server_error(CONNECT_ACTION, error);
-    if let AgentError::Server { message, .. } = &mut failure {
+    {
+        let message = &mut failure.message;
         message.push_str(&format!(" ({})", describe_endpoints(settings)));
         if error.code() == Some(&SqlState::INVALID_PASSWORD)
             && let Some(mistake) = password_file_mistake(settings.get_password())
@@ -228,19 +227,19 @@ pub(super) fn describe_endpoints(settings: &tokio_postgres::Config) -> String {
     endpoints.join("; ")
 }
 
-pub fn server_error(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
+pub fn server_error(action: &'static str, error: &tokio_postgres::Error) -> Fault {
     let Some(db_error) = error.as_db_error() else {
         let cause = error
             .source()
             .map_or_else(String::new, |cause| format!(": {cause}"));
-        return AgentError::server(ErrorKind::Unavailable, action, format!("{error}{cause}"));
+        return fault::server(ErrorKind::Unavailable, action, format!("{error}{cause}"));
     };
     let mut message = db_error.message().to_owned();
     for extra in [db_error.detail(), db_error.hint()].into_iter().flatten() {
         message.push_str("; ");
         message.push_str(extra);
     }
-    AgentError::server(kind_of(db_error.code()), action, message)
+    fault::server(kind_of(db_error.code()), action, message)
 }
 
 /// Maps a SQLSTATE to an error kind, mostly by its class, which is its first two characters:

@@ -1,8 +1,8 @@
 //! Opens the socket to a PostgreSQL server, and negotiates TLS on it if that is configured.
 
+use crate::config::ServerSettings;
 use bytes::BytesMut;
 use holdfast_dump::connection::DEFAULT_PORT;
-use holdfast_engine::config::ServerSettings;
 use postgres_protocol::message::frontend;
 use rustix::net::sockopt;
 use rustls_pki_types::ServerName;

@@ -4,13 +4,9 @@
 //! The standby's own timestamps prove little, because the primary may be idle. The WAL archive shows whether the
 //! primary has written WAL that the standby has not replayed.
 
-use holdfast_core::{ErrorKind, SourceRef};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    journal::wire,
-    remote::data_client,
-};
-use holdfast_net::{Fault, client::Connection};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault};
+use holdfast_engine::{journal::wire, remote::data_client};
+use holdfast_net::{client::Connection, status::from_status};
 use holdfast_postgres::Segment;
 use holdfast_proto::v1::{BrowseJournalRequest, JournalFile};
 use std::time::Duration;
@@ -36,22 +32,22 @@ pub async fn reject_if_stale(
         generation: None,
     };
     let response = data_client(connection.clone()).browse_journal(request).await;
-    let files = response.map_err(Fault::from)?.into_inner().files;
+    let files = response.map_err(from_status)?.into_inner().files;
     let Some(missed) = first_overdue_segment(at, &files, now) else {
         return Ok(());
     };
     let archived_at = holdfast_core::timestamp(missed.kept_at);
-    Err(AgentError::Server {
-        action: "back up the standby",
-        message: format!(
+    Err(fault::server(
+        ErrorKind::Conflict,
+        "back up the standby",
+        format!(
             "it is not replicating and is behind its cluster: it has replayed to {at}, but {} was archived{}. A \
              backup would be mistaken for the current state. Fix replication (see the standby's log) and let it \
              catch up, or back up another server of the cluster with --agent NAME",
             missed.name,
             archived_at.map_or_else(String::new, |archived_at| format!(" at {archived_at:.0}"))
         ),
-        kind: ErrorKind::Conflict,
-    })
+    ))
 }
 
 /// The first segment after `at` that was archived more than `BEHIND_MAX` ago. A file's `kept_at` is the time when it

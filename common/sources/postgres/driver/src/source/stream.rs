@@ -28,12 +28,14 @@ use super::{
     server::resolve_data_dir,
     session::Session,
 };
+use crate::config::{ServerFiles, ServerSettings, cluster_of};
 use concerns::{Findings, finding, leftover_findings, settings_findings, streaming_findings};
 use fork::Fork;
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Result, SourceRef,
+    fault::{self, Origin},
+};
 use holdfast_engine::{
-    config::{ServerFiles, ServerSettings, postgres::cluster_of},
-    error::{AgentError, Result},
     follow::{FollowerContext, FollowerState},
     job_context::JobContext,
     journal::{Resume, StreamWriter, WriterOptions},
@@ -169,7 +171,7 @@ impl WalFollower {
         let run = match self.prepare(context) {
             // Without a marker file, the server has no slot to drop.
             Err(_) if !context.dir.join(SLOT_MARKER).exists() => return Ok(()),
-            Err(error @ AgentError::NotAllowed(_)) => {
+            Err(error) if error.kind == ErrorKind::Denied && error.origin == Origin::Local => {
                 let slot = slot_name(&context.source);
                 tracing::warn!(%error, slot, "cannot drop the replication slot; drop it manually if the server still exists");
                 return Ok(());
@@ -180,7 +182,7 @@ impl WalFollower {
         let settings = run.hosts.primary().await?.section.settings_for(&self.spec)?;
         let view = ServerView::query_with_fallback(&settings, &run.slot_name).await?;
         match leftover_findings(&view, &run.slot_name).first() {
-            Some(leftover) => Err(AgentError::Invalid(format_finding(leftover))),
+            Some(leftover) => Err(fault::invalid(format_finding(leftover))),
             None => Ok(()),
         }
     }
@@ -239,7 +241,7 @@ impl FollowerRun<'_> {
                         .report(|report| report.state = FollowerState::Starting);
                     return Ok(view);
                 }
-                Err(error) if error.kind().is_transient() && last_reached.elapsed() < DOWN_WAIT_MAX => {
+                Err(error) if error.kind.is_transient() && last_reached.elapsed() < DOWN_WAIT_MAX => {
                     self.context.report(|report| {
                         report.state = FollowerState::Failed;
                         report.problems = vec![error.to_string()];
@@ -452,7 +454,7 @@ impl FollowerRun<'_> {
         match self.context.open_writer(options).await {
             // The journal belongs to another cluster or another primary. Drop a slot that this run has created, but
             // keep one that existed before, because its WAL may still be needed.
-            Err(error) if error.kind() == ErrorKind::Conflict => {
+            Err(error) if error.kind == ErrorKind::Conflict => {
                 self.follower.saved_state.lock().is_refused = true;
                 if !matches!(slot_state, SlotState::Retains(_)) {
                     self.drop_slot().await?;
@@ -577,10 +579,10 @@ pub(super) async fn check(
 }
 
 /// Converts the failure of a replication connection, with a fix if the server refused the login.
-pub(super) fn connection_finding(what: &str, settings: &ServerSettings, error: &AgentError) -> Finding {
+pub(super) fn connection_finding(what: &str, settings: &ServerSettings, error: &Fault) -> Finding {
     let role = settings.get_user().unwrap_or_default();
-    let fix = match error {
-        AgentError::Remote(fault) if fault.kind == ErrorKind::Denied => settings.repair_advice.clone().unwrap_or_else(|| format!(
+    let fix = match (error.kind, error.origin) {
+        (ErrorKind::Denied, Origin::Local) => settings.repair_advice.clone().unwrap_or_else(|| format!(
             "copy the line of pg_hba.conf that admits {role}, with `replication` as the database, and run:\n\
              SELECT pg_reload_conf();"
         )),

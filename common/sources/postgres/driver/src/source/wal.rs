@@ -38,4 +38,4 @@ pub use client::{Fetch, Push, fetch, push};
 pub(crate) use fetcher::download_journal_file;
 pub use server::Socket;
 pub use server::serve;
-pub(super) use streamed::{Streams, to_agent_error};
+pub(super) use streamed::Streams;

@@ -9,7 +9,7 @@ use crate::{
         classify::{Transaction, dropped_database},
         commit::{Commit, LARGE_PART_ROWS},
         incident::{Incident, Unresolved},
-        mark::Mark,
+        mark::mark_of,
         record::{self, Body, FileId, OPERATION_MASK, Reader, TransactionEnd},
         rows::SystemTable,
         selection::Selection,
@@ -17,10 +17,10 @@ use crate::{
         tracker::{Selected, Tracker},
         versions::Written,
     },
-    lsn::TimelineId,
     wal::records::Record,
 };
 use holdfast_core::UnixMillis;
+use holdfast_job::wal::{Mark, TimelineId};
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 /// The prefix of the logical message with which an undo identifies its transaction.
@@ -103,7 +103,7 @@ impl State {
         let end = TransactionEnd::parse(info, body.main, self.version)?;
         let xid = end.prepared_xid.or(record.xid())?;
         let at = UnixMillis::try_from(record.time_at(0)? / 1000).unwrap_or(0);
-        let mut commit = Commit::new(Mark::of(record), xid, at);
+        let mut commit = Commit::new(mark_of(record), xid, at);
         let transaction = self.take_transaction(&mut commit, &end.children);
         if is_commit {
             self.last_commit_at = Some(at);

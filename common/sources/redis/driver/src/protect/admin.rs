@@ -2,10 +2,9 @@
 
 use super::{RedisArgs, conf};
 use crate::detect::RedisServer;
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::{
     config::drop_in::path_text,
-    error::{AgentError, Result},
     setup::protect::{
         denied,
         record::{AdminLogin, Record, read_password},
@@ -44,7 +43,7 @@ impl Admin {
 
     /// Tries the logins in turn. `config_name` is the usual name of a configuration file in the server's directory.
     pub fn first_accepted(server: &RedisServer, logins: Vec<AdminLogin>, config_name: &str) -> Result<Self> {
-        let untried = Err(AgentError::Internal("no login was tried".into()));
+        let untried = Err(fault::internal("no login was tried"));
         (logins.into_iter()).fold(untried, |result, login| {
             result.or_else(|_| Self::log_in(server, login, config_name))
         })
@@ -105,7 +104,7 @@ impl Admin {
     pub fn run(&self, name: &str, arguments: &str) -> Result<()> {
         self.connect()?
             .query(cmd(name).arg(arguments.split(' ').collect::<Vec<_>>()))
-            .map_err(AgentError::from)
+            .map_err(Fault::from)
     }
 
     /// Whether a user has a connection. A streaming agent always has one, but it is a replica only while data changes.

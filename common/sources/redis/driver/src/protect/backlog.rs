@@ -1,13 +1,11 @@
 //! Raises `repl-backlog-size`, whose default of 1 MiB does not bridge a restart of the agent.
 
 use super::admin::Admin;
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        plan::Plan,
-        record::{ChangedSetting, Record},
-        server_file::{ServerFile, has_line, with_lines, without_lines},
-    },
+use holdfast_core::Result;
+use holdfast_engine::setup::protect::{
+    plan::Plan,
+    record::{ChangedSetting, Record},
+    server_file::{ServerFile, has_line, with_lines, without_lines},
 };
 use holdfast_redis::Info;
 

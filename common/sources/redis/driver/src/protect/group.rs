@@ -6,10 +6,10 @@ mod selection;
 pub(super) use selection::{note_membership, select};
 
 use super::{RedisArgs, admin::url, backlog, location, user::Hash};
-use crate::detect::RedisServer;
+use crate::{config::SECTIONS, detect::RedisServer};
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
     config::drop_in::{path_text, protect_command},
-    error::{AgentError, Result},
     setup::protect::{
         conflict,
         host::{Host, LocalHost, real_path, section},
@@ -65,7 +65,7 @@ pub(super) async fn plan<'a>(
     {
         return Err(error
             .clone()
-            .with_advice("repeat this command when the group has a primary")
+            .with_hint("repeat this command when the group has a primary")
             .into());
     }
     let source = host.registrar.source(&record.name);
@@ -97,7 +97,7 @@ pub(super) async fn plan<'a>(
         sentinel_admin: selected.admin.login.clone(),
         servers,
     };
-    record.remote = Some(serde_json::to_value(setup).map_err(AgentError::invalid)?);
+    record.remote = Some(serde_json::to_value(setup).map_err(fault::invalid)?);
     record.admin = AdminLogin::candidates(args.user.as_deref(), args.password_file.as_deref(), Some(&record))
         .first()
         .and_then(AdminLogin::to_record);
@@ -195,9 +195,8 @@ fn check_not_configured(host: &Host, selected: &Selected, running: &[RedisServer
             ));
         }
     }
-    match host
-        .config
-        .redis
+    match SECTIONS
+        .of(&host.config)
         .iter()
         .find(|(_, section)| selected.is_read_by(section))
     {

@@ -1,9 +1,8 @@
 //! Gives the agent access to the socket of a Redis server that has no TCP port.
 
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_engine::{
     config::drop_in::create_dir,
-    error::{AgentError, Result},
     running::{RunningAgent, SERVICE, UNIT_DIR},
     setup::protect::{denied, host::remove_file, plan::Plan, record::Record, refusal},
 };
@@ -26,7 +25,7 @@ pub(super) fn share(plan: &mut Plan<'_>, socket: &Path, owner: u32) {
     let socket = socket.to_owned();
     let text = format!("Give the agent's group access to {}", socket.display());
     plan.step(text, async move {
-        set_group(&socket, owner).map_err(AgentError::io("change", &socket))
+        set_group(&socket, owner).map_err(fault::io_at("change", &socket))
     });
 }
 
@@ -45,7 +44,7 @@ fn set_group(socket: &Path, owner: u32) -> io::Result<()> {
 
 /// Adds the step that adds the agent's systemd unit to the socket's group.
 pub(super) fn join(plan: &mut Plan<'_>, agent: &RunningAgent, socket: &Path, record: &Record) -> Result<()> {
-    let metadata = socket.metadata().map_err(AgentError::io("inspect", socket))?;
+    let metadata = socket.metadata().map_err(fault::io_at("inspect", socket))?;
     let text = format!(
         "the agent has no permission to use {}, and the server has no TCP port",
         socket.display()
@@ -113,7 +112,7 @@ fn systemctl(arguments: &[&str]) -> Result<()> {
     let output = Command::new("systemctl")
         .args(arguments)
         .output()
-        .map_err(AgentError::io("run", Path::new("systemctl")))?;
+        .map_err(fault::io_at("run", Path::new("systemctl")))?;
     if output.status.success() {
         return Ok(());
     }

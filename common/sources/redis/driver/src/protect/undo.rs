@@ -8,16 +8,15 @@ use super::{
     has_user, location, logins, socket_group,
     user::{self, Hash},
 };
-use holdfast_engine::{
-    error::Result,
-    setup::protect::{
-        host::{LocalHost, real_path},
-        plan::Plan,
-        record::{Record, RedisFiles, saved_or_new_password},
-        selector,
-        server_file::ServerFile,
-        withdrawal,
-    },
+use crate::config::SECTIONS;
+use holdfast_core::Result;
+use holdfast_engine::setup::protect::{
+    host::{LocalHost, real_path},
+    plan::Plan,
+    record::{Record, RedisFiles, saved_or_new_password},
+    selector,
+    server_file::ServerFile,
+    withdrawal,
 };
 
 pub(super) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Plan<'a>> {
@@ -81,9 +80,8 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Pl
         )?;
     }
     backlog::undo(&mut plan, admin, files(|files| files.config.as_ref()), record)?;
-    let is_shared = host
-        .config
-        .redis
+    let is_shared = SECTIONS
+        .of(&host.config)
         .iter()
         .any(|(name, section)| *name != record.name && section.url.contains("unix:"));
     socket_group::undo(&mut plan, record, is_shared);

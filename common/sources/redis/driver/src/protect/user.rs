@@ -6,13 +6,11 @@
 
 use super::admin::Admin;
 use aws_lc_rs::digest::{SHA256, digest};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{
-        conflict, denied,
-        plan::Plan,
-        server_file::{ServerFile, has_line, with_lines, without_lines},
-    },
+use holdfast_core::{Fault, Result};
+use holdfast_engine::setup::protect::{
+    conflict, denied,
+    plan::Plan,
+    server_file::{ServerFile, has_line, with_lines, without_lines},
 };
 use std::collections::BTreeSet;
 
@@ -57,7 +55,7 @@ pub(super) fn is_usable(line: &str) -> bool {
 }
 
 /// The error for a user that must not be replaced.
-pub(super) fn foreign(user: &str) -> AgentError {
+pub(super) fn foreign(user: &str) -> Fault {
     let text = format!("the ACL user {user} exists, and this host has no record of creating it");
     conflict(text, "delete it, or choose another source name with --name")
 }

@@ -82,9 +82,9 @@ impl<'r> DirectoryRestore<'r> {
             start_arguments.is_some() || manifest.shards.iter().any(|shard| shard.aof_parts > 0);
         let mut program = match Program::select(programs, &backup.servers(), &[]) {
             Ok(program) => Some(program),
-            Err(RestoreError::Redis(error)) if backup.increment.is_some() => {
+            Err(error) if backup.increment.is_some() => {
                 let advice = "replaying commands requires a server, but SOURCE@SNAPSHOT restores a snapshot without one";
-                return Err(error.with_advice(advice).into());
+                return Err(with_advice(error, advice));
             }
             Err(error) if runs_server || (job.options.in_place && !programs.is_empty()) => return Err(error),
             Err(_) => {
@@ -343,15 +343,10 @@ impl<'r> DirectoryRestore<'r> {
                 &job.options.cancel,
             );
             servers.push(started.map_err(|error| {
-                match error {
-                    RestoreError::Redis(error) => error
-                        .with_advice(&format!(
-                            "the files were restored; see {}",
-                            dir.path.join(LOG).display()
-                        ))
-                        .into(),
-                    error => error,
-                }
+                with_advice(
+                    error,
+                    &format!("the files were restored; see {}", dir.path.join(LOG).display()),
+                )
             })?);
         }
         let counts = (
@@ -466,6 +461,14 @@ fn running_server(dir: &Dir) -> Option<u32> {
 
 fn conflict(target: &Dir, reason: &str) -> RestoreError {
     RedisError::conflict(format!("{} {reason}", target.path.display())).into()
+}
+
+/// Appends advice to the error of a server or its program.
+fn with_advice(error: RestoreError, advice: &str) -> RestoreError {
+    match error.downcast::<RedisError>() {
+        Some(cause) => cause.clone().with_advice(advice).into(),
+        None => error,
+    }
 }
 
 #[cfg(test)]

@@ -1,10 +1,8 @@
 //! Returns a server to the service of its package, for the recovery of a lost host.
 
 use super::settings::FILE_SETTINGS;
-use holdfast_engine::{
-    error::{AgentError, Result, error_with_hint},
-    setup::server::{ServerSetup, Settings, SettingsFile},
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::setup::server::{ServerSetup, Settings, SettingsFile};
 use holdfast_net::durable;
 use holdfast_redis::{
     manifest::{self, CONFIG_FILE, Manifest, USERS_FILE},
@@ -105,19 +103,18 @@ impl ServerSetup for PackagedService {
         opener: &mut BlobOpener,
         is_restored: &dyn Fn(&Path) -> bool,
     ) -> Result<Settings> {
-        let mut paths = place(snapshot, opener).map_err(error_with_hint)?.settings;
+        let mut paths = place(snapshot, opener)?.settings;
         let Some(path) = paths.pop().filter(|path| !is_restored(path)) else {
             return Ok(Settings::default());
         };
         let metadata = path.metadata().map_err(|error| {
-            AgentError::Invalid(format!(
+            fault::invalid(format!(
                 "{}: {error}; install the server's package",
                 path.display()
             ))
         })?;
-        let config = saved_config(snapshot, opener).map_err(error_with_hint)?;
-        let users =
-            Location::read(snapshot, opener, &format!("/redis/{USERS_FILE}")).map_err(error_with_hint)?;
+        let config = saved_config(snapshot, opener)?;
+        let users = Location::read(snapshot, opener, &format!("/redis/{USERS_FILE}"))?;
         let content = with_settings(
             &durable::read_text(&path, FILE_MAX)?,
             &config,

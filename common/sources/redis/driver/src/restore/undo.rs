@@ -11,7 +11,7 @@ use super::{
     program::order_for_replay,
 };
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis, count_of, exact_time, format_size};
-use holdfast_dump::undo::{EXAMPLES_MAX, Item, Outcome};
+use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
 use holdfast_redis::{
     Client, Connection, InstanceConfig, RedisError, cmd,
     flushes::{Flush, FlushScan, KeyChange},
@@ -76,7 +76,7 @@ pub struct Recreated {
 impl Recreated {
     /// Its line in the conflicts file.
     pub fn to_json(&self) -> serde_json::Value {
-        let event = holdfast_restore::events::EventId::Redis(self.flush);
+        let event = holdfast_job::event::EventId::Redis(self.flush);
         serde_json::json!({"database": self.database, "key": shown(&self.name), "event": event})
     }
 }

@@ -8,14 +8,10 @@ use super::{
     data_dir::DataDir,
     disk_save::DiskSave,
 };
-use holdfast_core::SourceRef;
-use holdfast_engine::{
-    engine::StreamWriter,
-    error::{AgentError, Result},
-    state::State,
-};
+use holdfast_core::{Fault, Result, SourceRef, fault};
+use holdfast_engine::{engine::StreamWriter, state::State};
 use holdfast_redis::{
-    Client, Connection, Method, Settings, aof, cmd,
+    Client, Connection, Method, RedisError, Settings, aof, cmd,
     guard::{LinkGuard, Payload},
     manifest::{self, CONFIG_FILE, DEFAULT_DATABASES, Manifest, RDB_FILE, ShardManifest, USERS_FILE},
     replication,
@@ -218,13 +214,12 @@ impl ShardOutput<'_, '_> {
     fn write_file(&mut self, name: &str, input: impl Read) -> Result<()> {
         self.streams
             .stream(&format!("{}/{name}", self.dir), input)
-            .map_err(|error| match error {
+            .map_err(|error| {
                 // The readers wrap a `RedisError` in an `io::Error`. Unwrap it, so that its kind is preserved.
-                AgentError::Io { action, path, source } => source.downcast().map_or_else(
-                    |source| AgentError::Io { action, path, source },
-                    AgentError::Redis,
-                ),
-                error => error,
+                let wrapped = error
+                    .io_error()
+                    .and_then(|source| source.get_ref()?.downcast_ref::<RedisError>());
+                wrapped.cloned().map_or(error, Fault::from)
             })
     }
 
@@ -243,5 +238,5 @@ impl ShardOutput<'_, '_> {
 }
 
 fn json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec_pretty(value).map_err(AgentError::internal)
+    serde_json::to_vec_pretty(value).map_err(fault::internal)
 }

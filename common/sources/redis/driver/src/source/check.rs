@@ -7,7 +7,8 @@ use super::{
     modules::ModuleCheck,
 };
 use crate::restore::{MODULES_REMEDY, Program};
-use holdfast_engine::{error::Result, sources::finding};
+use holdfast_core::Result;
+use holdfast_engine::sources::finding;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_redis::{
     Connection, Info, InstanceConfig, Method, RedisError, cmd,

@@ -1,11 +1,8 @@
 //! Reads the files of a Redis server on this host: the RDB snapshot for the backup method `bgsave`, and the append-only
 //! file (AOF) for the method `aof`. An AOF consists of several files, its *parts*, which a manifest lists.
 
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    selection::check_allowed,
-};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
+use holdfast_engine::selection::check_allowed;
 use holdfast_fs::{open_file, place_of};
 use holdfast_redis::{Connection, Info, RedisError, aof, rdb};
 use rustix::fs::{Mode, OFlags};
@@ -51,16 +48,15 @@ impl DataDir {
             (Some(_), Some(mapped)) => mapped.to_owned(),
             (Some(dir), None) if connection.address().is_local() => PathBuf::from(dir),
             _ => {
-                return Err(AgentError::Invalid(
+                return Err(fault::invalid(
                     "the methods bgsave and aof require a Unix socket, a loopback address or `data_directory` in \
-                     agent.toml, and permission for CONFIG GET"
-                        .into(),
+                     agent.toml, and permission for CONFIG GET",
                 ));
             }
         };
         if mapped.is_some() && connection.info()?.number("cluster_enabled") == 1 {
-            return Err(AgentError::Invalid(
-                "`data_directory` names one server's directory, so a Redis Cluster needs `method: replication`".into(),
+            return Err(fault::invalid(
+                "`data_directory` names one server's directory, so a Redis Cluster needs `method: replication`",
             ));
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -87,7 +83,7 @@ impl DataDir {
             return Err(this.wrong_directory("the server sees another directory at this path"));
         }
         check_allowed(
-            &place_of(&this.dir).map_err(AgentError::io("resolve", &this.path))?,
+            &place_of(&this.dir).map_err(fault::io_at("resolve", &this.path))?,
             allow,
         )?;
         Ok(this)
@@ -201,12 +197,12 @@ impl DataDir {
         let dir = self.setting("appenddirname");
         let manifest = self.file(&format!("{dir}/{}.manifest", self.setting("appendfilename")))?;
         let manifest = io::read_to_string(manifest.take(MANIFEST_MAX))
-            .map_err(AgentError::io("read the AOF manifest in", &self.path))?;
+            .map_err(fault::io_at("read the AOF manifest in", &self.path))?;
         let open = |name: &String| {
             let file = self.file(&format!("{dir}/{name}"))?;
             let metadata = file
                 .metadata()
-                .map_err(AgentError::io("read the AOF in", &self.path))?;
+                .map_err(fault::io_at("read the AOF in", &self.path))?;
             Ok(file.take(metadata.len()))
         };
         aof::parse_manifest(&manifest)?.iter().map(open).collect()
@@ -221,17 +217,17 @@ impl DataDir {
     }
 
     /// The error for a directory that does not appear to be the server's.
-    fn wrong_directory(&self, reason: &str) -> AgentError {
+    fn wrong_directory(&self, reason: &str) -> Fault {
         let message = format!("{}: {reason}; {CONTAINER_ADVICE}", self.path.display());
         RedisError::new(ErrorKind::Conflict, message).into()
     }
 }
 
-fn open_error(path: &Path, source: io::Error) -> AgentError {
+fn open_error(path: &Path, source: io::Error) -> Fault {
     let is_missing = source.kind() == io::ErrorKind::NotFound;
-    let error = AgentError::io("open", path)(source);
+    let error = fault::io_at("open", path)(source);
     if is_missing {
-        return RedisError::new(error.kind(), format!("{error}; {CONTAINER_ADVICE}")).into();
+        return RedisError::new(error.kind, format!("{error}; {CONTAINER_ADVICE}")).into();
     }
     error
 }
@@ -239,8 +235,8 @@ fn open_error(path: &Path, source: io::Error) -> AgentError {
 /// Fails unless the server's AOF is current.
 pub(super) fn check_aof(info: &Info) -> Result<()> {
     if info.number("aof_enabled") != 1 {
-        return Err(AgentError::Invalid(
-            "the method aof requires `appendonly yes` on the server".into(),
+        return Err(fault::invalid(
+            "the method aof requires `appendonly yes` on the server",
         ));
     }
     if info.text("aof_last_write_status") != "ok" {

@@ -1,7 +1,6 @@
 //! Describes the side effects of a backup on a server that writes the RDB file to its own disk.
 
-use holdfast_core::HasKind as _;
-use holdfast_engine::error::AgentError;
+use holdfast_core::{Fault, HasKind as _};
 use holdfast_redis::{Connection, Method, RedisError};
 
 /// The settings of a server that matter for a save.
@@ -36,7 +35,7 @@ impl DiskSave {
     }
 
     /// Adds the effect on the application to the error of a backup, if the failed save makes the server refuse writes.
-    pub fn explain(&self, error: AgentError, server: Option<Connection>) -> AgentError {
+    pub fn explain(&self, error: Fault, server: Option<Connection>) -> Fault {
         let info = server.and_then(|mut server| server.info().ok());
         let has_failed = info.is_some_and(|info| info.text("rdb_last_bgsave_status") == "err");
         if !(has_failed && self.has_save_points && self.stops_writes_on_error) {
@@ -47,6 +46,6 @@ impl DiskSave {
              BGSAVE, or run CONFIG SET stop-writes-on-bgsave-error no. With `method: replication` and \
              `repl-diskless-sync yes`, backups write no file there. The backup failed with: {error}"
         );
-        RedisError::new(error.kind(), message).into()
+        RedisError::new(error.kind, message).into()
     }
 }

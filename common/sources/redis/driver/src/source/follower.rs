@@ -20,10 +20,9 @@ use super::{
 };
 use crate::restore::MODULES_REMEDY;
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis};
+use holdfast_core::{ErrorKind, HasKind as _, Result, StreamPosition, UnixMillis};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{StreamWriter, WriterOptions},
     sources::Follower,
@@ -211,9 +210,9 @@ impl FollowerRun<'_> {
                     self.bases.mark_detached();
                     tracing::info!(source = %self.context.source, %reason, "the Redis replication link has ended");
                 }
-                Err(AgentError::Redis(error)) => {
+                Err(error) if error.downcast::<RedisError>().is_some() => {
                     failures = RETRY_FACTOR_MAX.min(failures + 1);
-                    let error = super::with_login_advice(error.into(), self.instance);
+                    let error = super::with_login_advice(error, self.instance);
                     let problem = error.to_string();
                     if last_logged != problem {
                         tracing::warn!(source = %self.context.source, %error, "cannot follow Redis");
@@ -357,8 +356,8 @@ impl FollowerRun<'_> {
                         .check_replayable_commands(&bytes, &attached.client, &watch.address)
                         .await
                     {
-                        Err(AgentError::Redis(reason)) => return Ok(reason),
-                        result => result?,
+                        Err(error) => return error.downcast::<RedisError>().cloned().ok_or(error),
+                        Ok(()) => {}
                     }
                     self.append(&history, &bytes).await?;
                     watch.progressed_at = Instant::now();

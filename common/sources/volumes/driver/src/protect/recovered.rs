@@ -3,22 +3,19 @@
 use super::{VolumesArgs, source_data};
 use crate::{
     KIND,
+    config::{Quiesce, SECTIONS, VolumesConfig},
     restore::RecordedSelection,
     source::{client::Engine, selector::is_selected},
 };
 use async_trait::async_trait;
-use holdfast_core::Name;
-use holdfast_engine::{
-    config::volumes::{Quiesce, VolumesConfig},
-    error::{AgentError, Result},
-    setup::protect::{
-        Service,
-        host::{Host, LocalHost},
-        plan::Plan,
-        record::Record,
-        recovered::{Recovered, Restore},
-        selector, source,
-    },
+use holdfast_core::{Name, Result, fault};
+use holdfast_engine::setup::protect::{
+    Service,
+    host::{Host, LocalHost},
+    plan::Plan,
+    record::Record,
+    recovered::{Recovered, Restore},
+    selector, source,
 };
 
 /// Volumes that the section of the restore already selects.
@@ -50,8 +47,8 @@ impl Service for Section {
 /// Finds the restored volumes.
 pub(crate) async fn find(data: &Recovered<'_>) -> Result<Box<dyn Service>> {
     let (restored, on_change) = (data.confirmed()?, data.item.on_change);
-    let name: Name = (data.item.target.parse()).map_err(AgentError::invalid)?;
-    let config = data.host.config.volumes.get(&name);
+    let name: Name = (data.item.target.parse()).map_err(fault::invalid)?;
+    let config = SECTIONS.of(&data.host.config).get(&name);
     let config = config.ok_or_else(|| data.manually("the section of the restore was removed"))?;
     if !(config.names.is_empty() && config.labels.is_empty() && config.projects.is_empty()) {
         return Ok(Box::new(Section { name, on_change }));

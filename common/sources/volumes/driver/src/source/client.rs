@@ -1,6 +1,7 @@
 //! The calls to the API of Docker or Podman, each with a timeout, and the few facts that are used from the responses.
 
 use super::containers::{self, Inspection, Summary};
+use crate::config::Arguments;
 use bollard::{
     API_DEFAULT_VERSION, ClientVersion, Docker,
     container::StopContainerResult,
@@ -10,13 +11,8 @@ use bollard::{
     query_parameters::ListVolumesOptions,
 };
 use futures::StreamExt as _;
-use holdfast_core::{ErrorKind, HasKind as _, escape};
-use holdfast_engine::{
-    cancel::{CANCEL_POLL_INTERVAL, cancelled},
-    config::volumes::Arguments,
-    error::{AgentError, Result},
-};
-use holdfast_restore::command::CommandError;
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, escape, fault};
+use holdfast_engine::cancel::{CANCEL_POLL_INTERVAL, cancelled};
 use std::{
     collections::BTreeMap,
     io,
@@ -221,7 +217,7 @@ impl Engine {
             .get::<Inspection>("inspect a container", &format!("{id}/json"))
             .await
         {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             response => Ok(Some(response?.into())),
         }
     }
@@ -298,7 +294,7 @@ impl Engine {
         };
         tokio::select! {
             result = exited => result,
-            () = cancelled(cancel) => Err(AgentError::Interrupted("the job was cancelled".into())),
+            () = cancelled(cancel) => Err(fault::interrupted("the job was cancelled")),
             () = tokio::time::sleep(timeout) => {
                 Err(failure(ErrorKind::Timeout, format!("it is still running after {} s", timeout.as_secs_f64())))
             }
@@ -330,8 +326,8 @@ impl Engine {
 }
 
 /// An error of a volumes source. Unlike a `Fault`, it is never mistaken for an outage of the controllers.
-pub fn failure(kind: ErrorKind, text: impl Into<String>) -> AgentError {
-    CommandError::new(kind, text).into()
+pub fn failure(kind: ErrorKind, text: impl std::fmt::Display) -> Fault {
+    fault::external(kind, text).into()
 }
 
 /// The error has the kind `NotFound` or `Io` if the engine has refused the request. With any other kind, the request may

@@ -1,11 +1,8 @@
 //! Checks that this process can reach the content of a volume. All functions block.
 
 use super::client::{Volume, failure};
-use holdfast_core::{ErrorKind, escape};
-use holdfast_engine::{
-    detect::{Mounts, mounts_of},
-    error::Result,
-};
+use holdfast_core::{ErrorKind, Result, escape, fault};
+use holdfast_engine::detect::{Mounts, mounts_of};
 use holdfast_volumes_spec::is_name;
 use std::{
     fs,
@@ -65,7 +62,7 @@ fn is_same_dir(path: &Path, own: &Mounts, engine: &Mounts) -> bool {
 
 /// Whether a volume's directory has no entries other than that of a new ext4 file system.
 pub fn is_empty(dir: &Path) -> Result<bool> {
-    let mut entries = fs::read_dir(dir).map_err(holdfast_engine::error::AgentError::io("list", dir))?;
+    let mut entries = fs::read_dir(dir).map_err(fault::io_at("list", dir))?;
     Ok(entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
 }
 

@@ -4,9 +4,9 @@ use super::{
     client::{Container, Mount, Volume},
     selector::{is_in_project, is_selected},
 };
+use crate::config::{SECTIONS, VolumesConfig};
 use holdfast_core::{escape, shell};
 use holdfast_engine::{
-    config::volumes::VolumesConfig,
     detect::{self, Database, Mounts, find_database, has_other_files},
     setup::coverage::{HostSources, Root},
 };
@@ -136,7 +136,7 @@ pub fn covers(host: &HostSources, socket: &Path, others: Vec<OtherMount>) -> Vec
         .into_iter()
         .filter_map(|(name, settings)| {
             let instance = settings.instance.as_ref().unwrap_or(&name.source);
-            let section = host.config.volumes.get(instance)?;
+            let section = SECTIONS.of(&host.config).get(instance)?;
             (resolved(&section.socket) == resolved(socket)).then(|| (name.to_string(), section.clone()))
         });
     let data_dirs = host.data_directories().into_iter();

@@ -5,13 +5,9 @@
 //! suspends containers, so no backup can resume a container that another one relies on.
 
 use super::client::{Details, Engine, failure};
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    blocking::blocking,
-    cancel::CANCEL_POLL_INTERVAL,
-    config::volumes::Arguments,
-    error::{AgentError, Result},
-};
+use crate::config::Arguments;
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_engine::{blocking::blocking, cancel::CANCEL_POLL_INTERVAL};
 use holdfast_kubernetes::{Client, ClusterConfig, claims::Hook};
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
@@ -116,14 +112,14 @@ impl Pending {
     /// Returns `None` while a backup, a restore or the retry holds the lock.
     pub fn try_lock(state_dir: &Path) -> Result<Option<Self>> {
         let lock = match holdfast_engine::state::lock(&state_dir.join(LOCK_FILE)) {
-            Err(error) if error.kind() == ErrorKind::Conflict => return Ok(None),
+            Err(error) if error.kind == ErrorKind::Conflict => return Ok(None),
             lock => lock?,
         };
         let file = state_dir.join(FILE);
         let entries = match durable::read(&file, FILE_MAX) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             bytes => serde_json::from_slice(&bytes?).map_err(|_| {
-                AgentError::Invalid(format!(
+                fault::invalid(format!(
                     "{} is damaged; resume any paused or stopped containers, and delete it",
                     file.display()
                 ))
@@ -247,9 +243,9 @@ impl Pending {
             if entries.is_empty() {
                 return std::fs::remove_file(&file)
                     .and_then(|()| holdfast_fs::sync_dir(holdfast_fs::parent_dir(&file)))
-                    .map_err(AgentError::io("remove", &file));
+                    .map_err(fault::io_at("remove", &file));
             }
-            let bytes = serde_json::to_vec(&entries).map_err(AgentError::internal)?;
+            let bytes = serde_json::to_vec(&entries).map_err(fault::internal)?;
             Ok(durable::write(&file, &bytes, durable::PRIVATE_FILE)?)
         })
         .await
@@ -322,7 +318,7 @@ async fn resume_entry(entry: &mut Entry) -> Result<Resumed> {
         let (hook, timeout) = (hook.clone(), entry.timeout);
         let result =
             blocking(move || Ok(hook.run_post(&Client::connect(&cluster, Arc::default())?, timeout)?)).await;
-        match result.as_ref().map_err(AgentError::kind) {
+        match result.as_ref().map_err(|fault| fault.kind) {
             Err(ErrorKind::NotFound) => *failures = POST_ATTEMPTS_MAX,
             Err(ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Denied | ErrorKind::Conflict) => {
                 *failures += 1
@@ -387,7 +383,7 @@ async fn resume_entry(entry: &mut Entry) -> Result<Resumed> {
         ) => {
             let is_pre_running = match pre.as_ref().filter(|_| now.id == entry.id) {
                 Some(pre) => match engine.exec_state(pre).await {
-                    Err(error) if error.kind() == ErrorKind::NotFound => false,
+                    Err(error) if error.kind == ErrorKind::NotFound => false,
                     state => state?.0,
                 },
                 None => false,
@@ -412,7 +408,7 @@ async fn start(engine: &Engine, container: &Details, timeout: Duration) -> Resul
     if container.is_active {
         // The engine completes a stop even if its client has gone. A start would have no effect before that.
         match engine.stop(&container.id, timeout).await {
-            Err(error) if error.kind() != ErrorKind::Io => return Err(error),
+            Err(error) if error.kind != ErrorKind::Io => return Err(error),
             _ => {}
         }
     }

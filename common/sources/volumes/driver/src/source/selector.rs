@@ -1,7 +1,7 @@
 //! The rules by which a section of `agent.toml` selects volumes.
 
 use super::client::Volume;
-use holdfast_engine::config::volumes::VolumesConfig;
+use crate::config::VolumesConfig;
 use std::collections::BTreeMap;
 
 /// Maximum number of volumes of one source. Each is a tree in the snapshot's root object.

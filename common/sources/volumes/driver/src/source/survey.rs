@@ -8,12 +8,11 @@ use super::{
     suspension::Suspension,
     usage,
 };
-use holdfast_core::{ErrorKind, count_of};
+use crate::config::VolumesConfig;
+use holdfast_core::{ErrorKind, Result, count_of};
 use holdfast_engine::{
     blocking::blocking,
-    config::volumes::VolumesConfig,
     detect::{Database, find_database},
-    error::Result,
     setup::coverage::HostSources,
 };
 use std::{

@@ -1,11 +1,10 @@
 //! Reads data while its applications are suspended, and resumes them in every case.
 
 use super::{client::failure, pending::Pending};
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use holdfast_engine::{
     cancel::CANCEL_POLL_INTERVAL,
     engine::Outcome,
-    error::{AgentError, Result},
     job_context::JobContext,
     sources::{hooks::refuse_snapshots, writer::SnapshotWriter},
 };
@@ -28,7 +27,7 @@ pub async fn lock(writer: &SnapshotWriter<'_>) -> Result<Pending> {
         }
         tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
     }
-    Err(AgentError::Interrupted("the job was cancelled".into()))
+    Err(fault::interrupted("the job was cancelled"))
 }
 
 /// Runs `suspend` and then `read`, for at most `limit` together, and resumes what `suspend` has recorded in the list
@@ -75,7 +74,7 @@ pub async fn read(
         // The last files may have been read after the resumption.
         None => reading
             .await
-            .and(Err(AgentError::Interrupted("the job was cancelled".into()))),
+            .and(Err(fault::interrupted("the job was cancelled"))),
     };
     let result = result.map_err(|error| match is_late {
             true => failure(ErrorKind::Timeout, format!(
@@ -88,7 +87,7 @@ pub async fn read(
         Ok((outcome, warnings)) => Ok((outcome, [failures, warnings].concat())),
         Err(error) if failures.is_empty() => Err(error),
         Err(error) => Err(failure(
-            error.kind(),
+            error.kind,
             format!("{}; in addition, {error}", failures.join("; ")),
         )),
     }

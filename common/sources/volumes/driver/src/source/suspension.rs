@@ -6,11 +6,8 @@ use super::{
     directory::is_own_container,
     pending::{Action, Entry, Pending},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    config::volumes::{ExecConfig, Quiesce, VolumesConfig},
-    error::{AgentError, Result},
-};
+use crate::config::{ExecConfig, Quiesce, VolumesConfig};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The labels of containers that systemd, Swarm or Kubernetes replaces or removes when they stop.
@@ -126,7 +123,7 @@ impl<'a> Suspension<'a> {
     /// Returns warnings.
     pub async fn apply(&self, pending: &mut Pending, cancel: &AtomicBool) -> Result<Vec<String>> {
         let check_cancelled = || match cancel.load(Ordering::Relaxed) {
-            true => Err(AgentError::Interrupted("the job was cancelled".into())),
+            true => Err(fault::interrupted("the job was cancelled")),
             false => Ok(()),
         };
         for (exec, details) in &self.commands {
@@ -135,7 +132,7 @@ impl<'a> Suspension<'a> {
                 .await
                 .map_err(|error| {
                     failure(
-                        error.kind(),
+                        error.kind,
                         format!(
                             "the `pre` command in container {} failed: {error}",
                             exec.container
@@ -147,9 +144,8 @@ impl<'a> Suspension<'a> {
         for (name, details) in &self.writers {
             check_cancelled()?;
             let warning = self.quiesce(pending, name, &details.id).await;
-            warnings.extend(
-                warning.map_err(|error| failure(error.kind(), format!("container {name}: {error}")))?,
-            );
+            warnings
+                .extend(warning.map_err(|error| failure(error.kind, format!("container {name}: {error}")))?);
         }
         check_cancelled().map(|()| warnings)
     }

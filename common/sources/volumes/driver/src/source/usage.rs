@@ -2,8 +2,8 @@
 //! had any. All functions block.
 
 use super::client::{Container, Volume};
-use holdfast_core::escape;
-use holdfast_engine::{error::Result, sources::measures::hash};
+use holdfast_core::{Result, escape};
+use holdfast_engine::sources::measures::hash;
 use holdfast_net::durable;
 use std::path::{Path, PathBuf};
 

@@ -1,14 +1,11 @@
 //! The file format of an audit export: a header line, then one line per record, each a JSON object.
 
-use crate::{
-    error::{Result, findings, io},
-    output::time,
+use crate::output::time;
+use holdfast_core::{
+    ClusterId, Fault, Result,
+    fault::{findings, io},
 };
-use holdfast_core::ClusterId;
-use holdfast_net::{
-    Fault,
-    audit::{Head, Record},
-};
+use holdfast_net::audit::{Head, Record};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::File,

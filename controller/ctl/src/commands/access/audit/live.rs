@@ -3,12 +3,9 @@
 //! The controller lists the newest records first. A first pass collects the page tokens, and the pages are then read in reverse.
 
 use super::summary::{LogRow, Summary, unknown_log};
-use crate::{
-    cluster::{Cluster, Control},
-    error::{Result, fault},
-};
+use crate::cluster::{Cluster, Control};
 use holdfast_client::rows::id;
-use holdfast_core::{ClusterId, ErrorKind};
+use holdfast_core::{ClusterId, ErrorKind, Fault, Result};
 use holdfast_net::audit::{Head, Record};
 use holdfast_proto::v1;
 
@@ -37,7 +34,10 @@ impl<'a> LiveLog<'a> {
         let mut tokens = Vec::new();
         while !next.is_empty() {
             if tokens.len() == PAGES_MAX || next.len() > TOKEN_MAX {
-                return Err(fault(ErrorKind::TooLarge, "the audit log is too long to be read"));
+                return Err(Fault::new(
+                    ErrorKind::TooLarge,
+                    "the audit log is too long to be read",
+                ));
             }
             let following = fetch_page(cluster, &next).await?.1;
             tokens.push(std::mem::replace(&mut next, following));

@@ -9,8 +9,8 @@ use crate::{
     cli::AuditStoreArgs,
     cluster::Cluster,
     commands::{connect, recover},
-    error::{Result, lift, not_found},
 };
+use holdfast_core::{Result, fault::not_found};
 use holdfast_net::{audit::Record, kit::RecoveryKit, pki::Fingerprint};
 use std::path::PathBuf;
 
@@ -35,7 +35,7 @@ impl Source {
         let (Some(from), Some(kit)) = (&args.from, &args.kit) else {
             return Ok(Self::Cluster(Box::new(connect(config_dir).await?)));
         };
-        let kit = RecoveryKit::load(kit).map_err(lift)?;
+        let kit = RecoveryKit::load(kit)?;
         let store = recover::open_location(from, args.credentials.as_deref(), args.locked, &kit).await?;
         let audit = StoredAudit::open(store, kit).await?;
         if audit.logs.is_empty() {

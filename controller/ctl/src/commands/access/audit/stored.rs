@@ -4,8 +4,11 @@
 //! has several logs after a takeover, and after a rollback or a forced failover made a log diverge.
 
 use super::summary::Summary;
-use crate::error::{Result, corrupt, findings, lift, lift_display};
-use holdfast_core::{ErrorKind, HasKind as _, count_of, limits, message};
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Result, count_of,
+    fault::{corrupt, findings, invalid},
+    limits, message,
+};
 use holdfast_net::{
     audit::Head,
     audit_copy::{Id, Object, Segment, Settings},
@@ -107,7 +110,7 @@ impl StoredAudit {
             return Ok((index == log.earlier.len()).then(|| log.last.clone()));
         };
         let name = ObjectName::audit(id.0);
-        let bytes = self.store.get(&name, COPY_MAX).await.map_err(lift)?;
+        let bytes = self.store.get(&name, COPY_MAX).await?;
         match Object::open(*id, &bytes, &self.kit) {
             Ok(Object::Segment(segment)) => Ok(Some(segment)),
             _ => Err(corrupt(format!("{name} changed while it was being read"))),
@@ -119,7 +122,7 @@ impl StoredAudit {
     pub(crate) async fn encode(&mut self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let mut push = |object: &Object| -> Result<bool> {
-            let json = serde_json::to_vec(object).map_err(lift_display)?;
+            let json = serde_json::to_vec(object).map_err(invalid)?;
             let fits = bytes.len() + json.len() <= TAKEOVER_BYTES_MAX;
             if fits {
                 bytes.extend(json);
@@ -234,8 +237,7 @@ impl StoredAudit {
             let page = self
                 .store
                 .list(Area::Audit, after.as_ref(), limits::LIST_PAGE)
-                .await
-                .map_err(lift)?;
+                .await?;
             let Some(last) = page.last() else { return Ok(ids) };
             after = Some(last.name.clone());
             ids.extend(page.iter().filter_map(|listed| match listed.name.kind()? {
@@ -253,7 +255,7 @@ impl StoredAudit {
                 Ok(object) => return Ok(Some(object)),
                 Err(error) => format!("is damaged or forged: {error}"),
             },
-            Err(error) if error.is_outage() => return Err(lift(error)),
+            Err(error) if error.is_outage() => return Err(Fault::from(error)),
             Err(error) => {
                 self.has_changed |= error.kind() == ErrorKind::NotFound;
                 format!("cannot be read: {error}")

@@ -1,11 +1,8 @@
 //! Descriptions of whole audit logs.
 
-use crate::{
-    error::not_found,
-    output::{self, columns},
-};
-use holdfast_core::{ClusterId, UnixMillis};
-use holdfast_net::{Fault, audit::Head};
+use crate::output::{self, columns};
+use holdfast_core::{ClusterId, Fault, UnixMillis, fault::not_found};
+use holdfast_net::audit::Head;
 use serde::Serialize;
 
 /// What is known about a log before its records are read.

@@ -3,11 +3,10 @@
 use super::vault::create_vault;
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id},
-    error::{Result, invalid, lift, lift_display},
     output::{self, Format, columns},
 };
 use holdfast_client::row;
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault::invalid};
 use holdfast_net::token::JoinToken;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -43,13 +42,13 @@ pub(super) async fn issue(
         .expires_at;
     let mut vaults = Vec::new();
     for _ in 0..uses {
-        let suffix = hex::encode(&JoinToken::new_secret().map_err(lift)?[..VAULT_SUFFIX_BYTES]);
-        let vault: Name = format!("{name}-{suffix}").parse().map_err(lift_display)?;
+        let suffix = hex::encode(&JoinToken::new_secret()?[..VAULT_SUFFIX_BYTES]);
+        let vault: Name = format!("{name}-{suffix}").parse().map_err(invalid)?;
         let keys = create_vault(cluster, &vault).await?;
         cluster.context.note_vault(keys.vault(), &vault, None)?;
         vaults.push(v1::TokenVault {
             vault: bytes_of(keys.vault().as_bytes()),
-            wrapped_vault: token.wrap(&keys.encode()).map_err(lift)?.into(),
+            wrapped_vault: token.wrap(&keys.encode())?.into(),
         });
     }
     let request = v1::AssignTokenVaultsRequest {

@@ -9,11 +9,14 @@ use crate::{
     cli::TokenArgs,
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::get,
-    error::{Result, denied, internal, lift_display, not_found},
     keyring::VaultNotes,
     rows::{AgentRow, VaultRow},
 };
-use holdfast_core::{Name, VaultId, message};
+use holdfast_core::{
+    Name, Result, VaultId,
+    fault::{denied, internal, invalid, not_found},
+    message,
+};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 
@@ -101,7 +104,7 @@ async fn existing_keys(
     is_agents_current_vault: bool,
 ) -> Result<(VaultKeys, Name)> {
     let context = &cluster.context;
-    let name: Name = found.name.parse().map_err(lift_display)?;
+    let name: Name = found.name.parse().map_err(invalid)?;
     let newest = context.newest_keys(found);
     let signed = newest.as_ref().and_then(|(_, signed, _)| signed.as_ref());
     let reported = ReportedVault {

@@ -1,8 +1,7 @@
 //! The differences between two versions of a text file, in the unified format.
 
 use super::super::secrets;
-use crate::error::{Result, lift};
-use holdfast_core::escape_lines;
+use holdfast_core::{Result, escape_lines};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_restore::Snapshot;
 use parking_lot::Mutex;
@@ -34,7 +33,7 @@ pub(super) async fn hunks(path: &[u8], versions: [Version<'_>; 2], show_secrets:
             return Ok(format!("not compared: larger than {} MiB\n", FILE_MAX >> 20));
         }
         let buffer = Buffer::default();
-        snapshot.read_file(path, buffer.clone()).await.map_err(lift)?;
+        snapshot.read_file(path, buffer.clone()).await?;
         let bytes = std::mem::take(&mut *buffer.0.lock());
         match String::from_utf8(bytes) {
             Ok(decoded) if !decoded.contains('\0') => *text = decoded,

@@ -5,10 +5,13 @@ use crate::{
     cli::{OutputArgs, TokenArgs},
     cluster::{Cluster, Control},
     commands::{access::token, get},
-    error::{Result, conflict, fault, lift_display, not_found},
     output::Format,
 };
-use holdfast_core::{ErrorKind, escape, message, shell};
+use holdfast_core::{
+    ErrorKind, Fault, Result, escape,
+    fault::{conflict, invalid, not_found},
+    message, shell,
+};
 use holdfast_proto::v1;
 use std::{
     collections::BTreeSet,
@@ -95,7 +98,7 @@ pub(super) async fn join(
     let args = TokenArgs {
         name: to.clone(),
         role: holdfast_net::Role::Agent,
-        vault: Some(vault.name.parse().map_err(lift_display)?),
+        vault: Some(vault.name.parse().map_err(invalid)?),
         uses: None,
         ttl: JOIN_TIMEOUT,
         out: None,
@@ -123,6 +126,6 @@ pub(super) async fn join(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err(fault(ErrorKind::Timeout, format!("{to} has not joined"))
+    Err(Fault::new(ErrorKind::Timeout, format!("{to} has not joined"))
         .with_hint("repeat this command for a new token"))
 }

@@ -3,11 +3,14 @@
 use crate::{
     cli::host::RecoverHostArgs,
     cluster::{Cluster, Control},
-    error::{Result, conflict, lift, lift_display, not_found, unsupported},
     output,
 };
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, escape, exact_time, format_size};
+use holdfast_core::{
+    ErrorKind, Name, Result, SnapshotId, SourceRef, UnixMillis, escape, exact_time,
+    fault::{conflict, invalid, not_found, unsupported},
+    format_size,
+};
 use holdfast_policy::{
     IfSuspect, RestoreStep,
     consistency::{Mismatch, Restored, Role, rounded_up},
@@ -102,7 +105,7 @@ impl Survey {
         let (host, mut omitted, opener) = (&args.host, args.omit.clone(), Opener::new(cluster).await?);
         for source in cluster.sources().await? {
             let v1::SourceRef { agent, source: short } = source.r#ref.clone().unwrap_or_default();
-            let name: SourceRef = format!("{agent}/{short}").parse().map_err(lift_display)?;
+            let name: SourceRef = format!("{agent}/{short}").parse().map_err(invalid)?;
             if name.agent == *host {
                 this.backed_up_at = this.backed_up_at.max(source.latest_at);
             } else if !members(&source).contains(&host.to_string()) {
@@ -163,7 +166,7 @@ impl Survey {
                     }
                     _ => fault,
                 })?;
-            item.snapshot = SnapshotId::try_from(&planned.snapshot[..]).map_err(lift_display)?;
+            item.snapshot = SnapshotId::try_from(&planned.snapshot[..]).map_err(invalid)?;
             (item.age.until, item.recovery_point) =
                 (planned.recovery_point, output::time(planned.recovery_point));
             self.warnings.retain(|warning| !planned.reasons.contains(warning));
@@ -212,7 +215,7 @@ impl Survey {
             other => other?,
         };
         let row = cluster
-            .snapshot(SnapshotId::try_from(&planned.snapshot[..]).map_err(lift_display)?)
+            .snapshot(SnapshotId::try_from(&planned.snapshot[..]).map_err(invalid)?)
             .await?;
         // The paths come from the signed snapshot, so that a controller cannot choose what the new host allows.
         let snapshot = opener.open(&row).await?;
@@ -272,7 +275,7 @@ impl Survey {
                 .await
             {
                 Err(RestoreError::Invalid(reason)) => return Ok(Some(reason.into())),
-                other => other.map_err(lift)?,
+                other => other?,
             };
             item.repositories = location.repositories;
             item.age.role = holdfast_specs::snapshots(kind).role_with(settings);
@@ -370,7 +373,7 @@ async fn has_files_beside(files: &Item, item: &Item) -> Result<bool> {
         }
         let entries = match files.opened.list(&dir).await {
             Err(RestoreError::NoSuchPath(_)) => continue,
-            other => other.map_err(lift)?,
+            other => other?,
         };
         if entries
             .iter()

@@ -9,10 +9,12 @@ use crate::{
         backup::job,
         restore::{Method, by_kind, plan, report, request},
     },
-    error::{Result, conflict, denied, lift, not_found},
 };
 use holdfast_client::restore::{Work, prepare_without_keys, with_spool_hint};
-use holdfast_core::{ErrorKind, JobId, Name, UnixMillis, VaultId};
+use holdfast_core::{
+    ErrorKind, Fault, JobId, Name, Result, UnixMillis, VaultId,
+    fault::{conflict, denied, not_found},
+};
 use holdfast_driver_postgres::restore::{Backup, find_recovery_path};
 use holdfast_kind::snapshots::Content;
 use holdfast_proto::v1;
@@ -70,10 +72,10 @@ pub(super) async fn check(
                 }
                 Work::Agent(restore) => {
                     check_vault(cluster, &restore.agent, planned.snapshot.root().clear.vault).await?;
-                    let backup = Backup::find(&planned.snapshot).await.map_err(lift)?;
+                    let backup = Backup::find(&planned.snapshot).await?;
                     if let Some((recover_to, backup)) = planned.recover_to.as_ref().zip(backup) {
                         let path = find_recovery_path(recover_to, &backup).await;
-                        path.map_err(lift).map_err(with_hint)?;
+                        path.map_err(Fault::from).map_err(with_hint)?;
                     }
                     cluster.notices.note(format!(
                         "only the WAL and the directory of {} were checked; agent {} checks the rest when that restore starts",

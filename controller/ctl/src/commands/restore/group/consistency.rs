@@ -10,7 +10,6 @@ use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
     commands::backup::group,
-    error::{Result, invalid},
     rows::SnapshotRow,
 };
 use holdfast_client::{
@@ -18,7 +17,7 @@ use holdfast_client::{
     latest::{self, Completeness},
     restore::refuse_rollback,
 };
-use holdfast_core::{SourceRef, UnixMillis, exact_time};
+use holdfast_core::{Result, SourceRef, UnixMillis, exact_time, fault::invalid};
 use holdfast_kind::snapshots::Content;
 use holdfast_policy::{
     GroupDocument,

@@ -4,12 +4,11 @@ use crate::{
     address::{Address, At},
     cli::RestoreArgs,
     commands::restore::{Method, Planned, confirm::print_line},
-    error::Result,
     output::{self, Format, columns},
     rows::SnapshotRow,
 };
 use holdfast_client::address::parse_time;
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis, exact_time};
+use holdfast_core::{Result, SnapshotId, SourceRef, UnixMillis, exact_time};
 use holdfast_driver_postgres::restore::RecoveryTarget;
 use holdfast_policy::selection::coverage::Period;
 use holdfast_restore::Snapshot;

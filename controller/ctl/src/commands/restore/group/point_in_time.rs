@@ -15,16 +15,13 @@ use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
     commands::{backup::group, restore::plan},
-    error::{Result, fault},
     rows::GroupRunRow,
 };
 use holdfast_client::Notice;
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis, exact_time};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef, UnixMillis, exact_time};
 use holdfast_driver_postgres::restore::{Backup, PostgresError, find_recovery_path};
 use holdfast_kind::snapshots::Content;
-use holdfast_net::Fault;
 use holdfast_policy::{GroupDocument, consistency::Role};
-use holdfast_restore::RestoreError;
 use std::path::Path;
 
 /// Chooses and checks the restore of every member of `run`. Returns `None` if no member is continuous at `at`,
@@ -198,9 +195,12 @@ impl Planner<'_> {
             .await
             .ok()?;
         let backup = Backup::find(&planned.snapshot).await.ok()??;
-        match find_recovery_path(planned.recover_to.as_ref()?, &backup).await {
-            Err(RestoreError::Postgres(PostgresError::NotThatFar { newest })) => {
-                let end = UnixMillis::try_from(newest?.as_millisecond()).ok()?;
+        let error = find_recovery_path(planned.recover_to.as_ref()?, &backup)
+            .await
+            .err()?;
+        match error.downcast() {
+            Some(PostgresError::NotThatFar { newest }) => {
+                let end = UnixMillis::try_from((*newest)?.as_millisecond()).ok()?;
                 (end > planned.snapshot.root().clear.finished_at).then_some(end)
             }
             _ => None,
@@ -341,7 +341,7 @@ impl Planner<'_> {
             exact_time(self.at),
             sources.join(", ")
         );
-        Some(fault(kind, text).with_hint(format!(
+        Some(Fault::new(kind, text).with_hint(format!(
             "fix the cause or choose another time; `--run {}` without --at restores only the snapshots of that run",
             self.run.number
         )))

@@ -5,12 +5,8 @@ use super::{
     member::{Member, RunSnapshot},
     snapshots::content_of,
 };
-use crate::{
-    cli::RestoreArgs,
-    cluster::Cluster,
-    error::{Result, fault},
-};
-use holdfast_core::{ErrorKind, SourceRef};
+use crate::{cli::RestoreArgs, cluster::Cluster};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef};
 use holdfast_kind::snapshots::Content;
 use std::path::Path;
 
@@ -60,7 +56,7 @@ pub(super) async fn check_all(
         "{subject} cannot be restored, and nothing was written; failed members: {}",
         sources.join(", ")
     );
-    Err(fault(kind, text).with_hint(format!(
+    Err(Fault::new(kind, text).with_hint(format!(
         "fix the cause, or restore members alone: {}",
         selectors.join(", ")
     )))

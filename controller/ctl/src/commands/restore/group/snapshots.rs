@@ -4,7 +4,6 @@ use super::member::{Member, RunSnapshot, duration_text, period_of};
 use crate::{
     address::{Address, At},
     cluster::Cluster,
-    error::{Result, lift},
     output::count_of,
     rows::SnapshotRow,
 };
@@ -13,7 +12,7 @@ use holdfast_client::{
     latest::{self, Completeness},
     restore::refuse_rollback,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{Result, UnixMillis};
 use holdfast_kind::snapshots::Content;
 use holdfast_policy::selection::coverage::{Period, Turnover, later_snapshot};
 use holdfast_repo::EntryKind;
@@ -31,9 +30,7 @@ pub(super) async fn content_of(member: &RunSnapshot) -> Result<Content> {
         return Ok(holdfast_specs::snapshots(kind.as_str()).content);
     }
     let backup = holdfast_driver_postgres::restore::Backup::find(snapshot).await;
-    Ok(backup
-        .map_err(lift)?
-        .map_or(Content::Files, |_| Content::Postgres))
+    Ok(backup?.map_or(Content::Files, |_| Content::Postgres))
 }
 
 /// Chooses the snapshot that best represents `at`. `overwrites` means that the restore replaces existing data.
@@ -187,7 +184,7 @@ async fn turnover(
         }
         ControlFlow::Continue(())
     };
-    compare(&earlier, &later, count).await.map_err(lift)?;
+    compare(&earlier, &later, count).await?;
     let turnover = *counted.lock();
     Ok(turnover)
 }

@@ -1,10 +1,8 @@
 //! Reports the users, approval rules, audit logs and drill reports that a takeover imported.
 
-use crate::{
-    error::{Result, findings},
-    output::count_of,
-};
+use crate::output::count_of;
 use holdfast_client::row;
+use holdfast_core::{Result, fault::findings};
 use holdfast_proto::v1;
 use serde::Serialize;
 

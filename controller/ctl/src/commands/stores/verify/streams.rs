@@ -1,13 +1,8 @@
 //! Verifies the streams of a journal: the frames of each stream tail, and the stream data that is stored in pages.
 
 use super::{Finding, Report};
-use crate::{
-    cluster::Cluster,
-    error::{Result, fault, lift},
-    output::Format,
-};
-use holdfast_core::{ErrorKind, SourceRef, VaultId};
-use holdfast_driver_postgres::restore::Generation;
+use crate::{cluster::Cluster, output::Format};
+use holdfast_core::{ErrorKind, Fault, Generation, Result, SourceRef, VaultId};
 
 /// Checks the current generation of the journal and the `closed` generations.
 pub(super) async fn check(
@@ -23,11 +18,11 @@ pub(super) async fn check(
     for generation in generations {
         let verifying = async {
             let streams = holdfast_client::open_streams(cluster, source, vault, generation).await?;
-            streams.verify(read_data).await.map_err(lift)
+            streams.verify(read_data).await.map_err(Fault::from)
         };
         let outcome = tokio::select! {
             outcome = verifying => outcome,
-            _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
+            _ = tokio::signal::ctrl_c() => Err(Fault::new(ErrorKind::Interrupted, "interrupted before verification was complete")),
         };
         let problems: Vec<String> = match outcome {
             Ok(errors) => errors.iter().map(ToString::to_string).collect(),

@@ -5,7 +5,6 @@ use crate::{
     address::Address,
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
-    error::{Result, findings, internal},
     output::{self, Format, count_of},
     rows::{CheckFinding, JobRow},
 };
@@ -13,7 +12,11 @@ use holdfast_client::{
     latest::Purpose,
     restore::{RecoveryOptions, choose_to, recovery_spec},
 };
-use holdfast_core::{Name, message};
+use holdfast_core::{
+    Name, Result,
+    fault::{findings, internal},
+    message,
+};
 use holdfast_proto::v1;
 
 pub(crate) async fn run(

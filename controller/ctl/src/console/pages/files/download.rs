@@ -5,17 +5,17 @@
 //! also lacks its gzip trailer, so `tar` refuses it even if it ends between two entries.
 
 use super::location::{self, Location};
-use crate::{
-    console::http::{failure::Reply, page::Page},
-    error::{conflict, invalid, lift},
-};
+use crate::console::http::{failure::Reply, page::Page};
 use axum::{body::Body, extract::Query, http::header, response::IntoResponse as _};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt as _, stream};
 use holdfast_client::data::Opener;
-use holdfast_core::message;
-use holdfast_net::Fault;
+use holdfast_core::{
+    Fault,
+    fault::{self, conflict, invalid},
+    message,
+};
 use holdfast_repo::EntryKind;
 use holdfast_restore::{Snapshot, names, shown};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -39,14 +39,18 @@ const FIRST_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply {
     let (snapshot, permit) = open(&page, &location).await?;
     let path = location.path();
-    let EntryKind::File { size, .. } = snapshot.lookup(&path).await.map_err(lift)?.entry.kind else {
+    let EntryKind::File { size, .. } = snapshot.lookup(&path).await?.entry.kind else {
         let refusal = invalid(format!("{} is not a regular file.", shown(&path)));
         return Err(refusal.with_hint("Restore it instead.").into());
     };
     let name = names(&path).pop().unwrap_or_default();
     let write = |writer| async move {
         let _permit = permit;
-        snapshot.read_file(&path, writer).await.map(drop).map_err(lift)
+        snapshot
+            .read_file(&path, writer)
+            .await
+            .map(drop)
+            .map_err(Fault::from)
     };
     respond(name, Some(size), write).await
 }
@@ -67,12 +71,12 @@ pub(super) async fn directory(page: Page, Query(location): Query<Location>) -> R
             encoder: GzEncoder::new(Vec::new(), Compression::fast()),
             writer,
         };
-        let archive = snapshot.write_tar(&path, archive).await.map_err(lift)?;
+        let archive = snapshot.write_tar(&path, archive).await?;
         let finished = tokio::task::spawn_blocking(|| archive.finish()).await;
         finished
             .map_err(io::Error::from)
             .flatten()
-            .map_err(crate::error::io("finish the archive"))
+            .map_err(fault::io("finish the archive"))
     };
     respond(name, None, write).await
 }

@@ -6,11 +6,10 @@ use crate::{
     cluster::Cluster,
     commands::browse::kind_and_size,
     console::view::{format, zone},
-    error::{Result, lift_display},
     rows::SnapshotRow,
 };
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault::invalid};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
 use holdfast_restore::{Snapshot, join_path, names, shown};
 use minijinja::{Value, context, value::Serde};
@@ -36,7 +35,7 @@ pub(in super::super) struct Location {
 
 impl Location {
     pub(super) fn source(&self) -> Result<SourceRef> {
-        self.source.parse().map_err(lift_display)
+        self.source.parse().map_err(invalid)
     }
 
     pub(super) async fn resolve(&self, cluster: &Cluster) -> Result<SnapshotRow> {
@@ -55,7 +54,7 @@ impl Location {
 /// Returns the address of a source's snapshot with this ID, or of its latest snapshot if the ID is empty.
 pub(in super::super) fn address(source: &str, snapshot: &str) -> Result<Address> {
     Ok(Address {
-        source: source.parse().map_err(lift_display)?,
+        source: source.parse().map_err(invalid)?,
         at: match snapshot {
             "" => At::Latest,
             id => At::Snapshot(snapshot_id(id)?.1),

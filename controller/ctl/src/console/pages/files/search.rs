@@ -4,13 +4,16 @@ use super::location::{self, Location, encode_path, entry_view, snapshot_view};
 use crate::{
     cluster::Cluster,
     console::http::{failure::Reply, page::Page},
-    error::{Result, internal, invalid, not_found},
     rows::SnapshotRow,
 };
 use axum::extract::Query;
 use holdfast_client::{
     data::Opener,
     search::{Matches, search},
+};
+use holdfast_core::{
+    Result,
+    fault::{internal, invalid, not_found},
 };
 use holdfast_restore::{
     find::{self, Version},

@@ -14,11 +14,14 @@ use crate::{
         restore::{self, Method, by_kind},
     },
     console::view::command::CommandLine,
-    error::{Result, internal, unavailable},
     rows::JobRow,
 };
 use holdfast_client::restore::Work;
-use holdfast_core::{ErrorKind, JobId};
+use holdfast_core::{
+    ErrorKind, JobId, Result,
+    fault::{internal, unavailable},
+};
+use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 use std::time::Duration;
@@ -108,8 +111,13 @@ async fn wait(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     let request = v1::WatchJobRequest {
         job: bytes_of(job.as_bytes()),
     };
-    let mut updates = cluster.control().watch_job(request).await?.into_inner();
-    while let Some(update) = updates.message().await? {
+    let mut updates = cluster
+        .control()
+        .watch_job(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    while let Some(update) = updates.message().await.map_err(from_status)? {
         let row = update.job.map(JobRow::try_from).transpose()?;
         if let Some(row) = row.filter(JobRow::is_over) {
             return Ok(row);

@@ -11,12 +11,14 @@ use crate::{
         restore::{by_kind, description::Description, start_server},
     },
     console::http::failure::Failure,
-    error::{Result, conflict, unavailable},
     rows::{ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::{LocalRestore, Work, with_spool_hint};
-use holdfast_core::{ErrorKind, JobId, message};
-use holdfast_net::Fault;
+use holdfast_core::{
+    ErrorKind, Fault, JobId, Result,
+    fault::{conflict, unavailable},
+    message,
+};
 use holdfast_policy::RecoveryPoint;
 use holdfast_proto::{job_state, v1};
 use holdfast_restore::{

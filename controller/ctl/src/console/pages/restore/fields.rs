@@ -4,8 +4,8 @@ use super::super::files::location::decode_path;
 use crate::{
     address::{Address, At},
     console::view::{command::CommandLine, zone},
-    error::{Result, invalid},
 };
+use holdfast_core::{Result, fault::invalid};
 use serde::{Deserialize, Serialize};
 use std::{ffi::OsString, num::NonZeroU16, os::unix::ffi::OsStringExt as _};
 

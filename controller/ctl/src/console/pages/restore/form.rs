@@ -12,11 +12,10 @@ use crate::{
         events,
         kind::{log_traits, rules, traits},
     },
-    error::{Result, lift},
     rows::SourceRow,
 };
 use holdfast_client::{data::Opener, location::Origin};
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::{ErrorKind, Result, SourceRef};
 use holdfast_driver_postgres::restore::Backup;
 use holdfast_kind::restore::Restore;
 use holdfast_restore::{Snapshot, names, shown};
@@ -57,7 +56,7 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         (None, _) => POSTGRES,
     };
     // The files of a damaged PostgreSQL backup can still be restored.
-    let backup = if as_files { None } else { backup.map_err(lift)? };
+    let backup = if as_files { None } else { backup? };
     let has_stream = has_stream(&snapshot).await;
     let modes = match stored_kind {
         // A user who selects a file or directory usually wants it back where it was.
@@ -77,7 +76,7 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     let is_into = fields.mode == "server" || (is_original && modes[0] == "server");
     let origin = match kind {
         FILES => Origin::default(),
-        _ if is_original || rules.accepts("repository") => Origin::of(&snapshot).await.map_err(lift)?,
+        _ if is_original || rules.accepts("repository") => Origin::of(&snapshot).await?,
         _ => Origin::default(),
     };
     // A user who may not list agents is offered only the source's own agent.
@@ -188,10 +187,7 @@ async fn section_of(cluster: &Cluster, source: &SourceRef, kind: &str) -> Result
 /// allow it as a target.
 async fn enclosing_dir(snapshot: &Snapshot, path: Option<&[u8]>) -> Result<String> {
     let tree_count = snapshot.root().sealed.trees.len();
-    let listing = snapshot
-        .list_page(path.unwrap_or(b"/"), 0, tree_count)
-        .await
-        .map_err(lift)?;
+    let listing = snapshot.list_page(path.unwrap_or(b"/"), 0, tree_count).await?;
     let selected = listing.found.map_or(listing.entries, |found| vec![found]);
     let dirs = selected.iter().map(|found| {
         let mut components = names(&found.path);

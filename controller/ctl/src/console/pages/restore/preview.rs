@@ -25,13 +25,12 @@ use crate::{
         events,
         kind::{log_traits, rules, traits},
     },
-    error::{Result, lift},
 };
 use holdfast_client::{
     Notices,
     restore::{LocalRestore, Prepared, Work, recovery_spec, refuse_rollback, with_spool_hint},
 };
-use holdfast_core::JobId;
+use holdfast_core::{Fault, JobId, Result};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, find_recovery_path};
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
@@ -263,7 +262,7 @@ async fn check_files(
 async fn contents(snapshot: &Snapshot, path: Option<Vec<u8>>) -> Result<Value> {
     let path = path.unwrap_or_else(|| b"/".to_vec());
     let tree_count = snapshot.root().sealed.trees.len();
-    let listing = snapshot.list_page(&path, 0, tree_count).await.map_err(lift)?;
+    let listing = snapshot.list_page(&path, 0, tree_count).await?;
     let selected = listing.found.map_or(listing.entries, |found| vec![found]);
     let (mut files, mut bytes) = (0_u64, 0_u64);
     for found in selected {
@@ -314,10 +313,10 @@ async fn check_archived_wal(
     let Some(recover_to) = recover_to else {
         return Ok(None);
     };
-    let Some(backup) = Backup::find(snapshot).await.map_err(lift)? else {
+    let Some(backup) = Backup::find(snapshot).await? else {
         return Ok(None);
     };
-    match find_recovery_path(recover_to, &backup).await.map_err(lift) {
+    match find_recovery_path(recover_to, &backup).await.map_err(Fault::from) {
         Ok(recovery_path) => {
             if let Some(missing) = &recovery_path.missing {
                 notices.warn(format!("later WAL is not archived: {missing}"));

@@ -1,9 +1,7 @@
 //! The previews and restores since the console started, and their states. They are kept only in memory.
 
 use super::{preview::Preview, task::Task};
-use crate::error::{Result, fault, not_found};
-use holdfast_core::{ErrorKind, JobId};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, Fault, JobId, Result, fault::not_found};
 use holdfast_restore::Progress;
 use minijinja::{Value, context};
 use parking_lot::Mutex;
@@ -97,7 +95,8 @@ impl Runs {
         let mut runs = self.0.lock();
         let is_busy = runs.values().any(|run| matches!(run.state, State::Running(_)));
         let run = find(&mut runs, id)?;
-        let conflict = |message: &str, hint: &str| Err(fault(ErrorKind::Conflict, message).with_hint(hint));
+        let conflict =
+            |message: &str, hint: &str| Err(Fault::new(ErrorKind::Conflict, message).with_hint(hint));
         let pending = match &run.state {
             State::Previewed(pending, _) | State::NeedsApproval(pending, _) => Arc::clone(pending),
             State::Expired => return conflict("This preview has expired.", "Preview the restore again."),

@@ -1,14 +1,11 @@
 //! A restore that has been previewed and can be started.
 
-use crate::{
-    commands::{
-        logs::LogRestore,
-        restore::{by_kind::KindRestore, description::Description},
-    },
-    error::{Result, internal},
+use crate::commands::{
+    logs::LogRestore,
+    restore::{by_kind::KindRestore, description::Description},
 };
 use holdfast_client::restore::{Prepared, Work};
-use holdfast_core::Name;
+use holdfast_core::{Name, Result, fault::internal};
 use holdfast_proto::v1;
 use holdfast_restore::{plan::Plan, read::verify::CancelOnDrop};
 use std::sync::{Arc, atomic::AtomicBool};

@@ -1,14 +1,11 @@
 //! The previewed changes and their results. They are kept only in memory.
 
 use super::preview::Preview;
-use crate::{
-    cluster::Cluster,
-    commands::apply::ChangeSet,
-    console::http::failure::Failure,
-    error::{Result, conflict, not_found},
+use crate::{cluster::Cluster, commands::apply::ChangeSet, console::http::failure::Failure};
+use holdfast_core::{
+    ErrorKind, Fault, Result,
+    fault::{conflict, not_found},
 };
-use holdfast_core::ErrorKind;
-use holdfast_net::Fault;
 use minijinja::{Value, context};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::Mutex;

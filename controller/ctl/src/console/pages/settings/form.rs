@@ -11,7 +11,10 @@ use crate::{
         get,
     },
     console::view::schedule,
-    error::{Result, conflict, lift_display, not_found},
+};
+use holdfast_core::{
+    Result,
+    fault::{conflict, invalid, not_found},
 };
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -124,7 +127,7 @@ impl Input {
         settings.sort_by_key(|(key, _)| (key != "kind", key != "name"));
         let parts = settings
             .into_iter()
-            .map(|setting| serde_norway::to_string(&BTreeMap::from([setting])).map_err(lift_display));
+            .map(|setting| serde_norway::to_string(&BTreeMap::from([setting])).map_err(invalid));
         parts.collect()
     }
 

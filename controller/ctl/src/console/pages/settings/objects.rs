@@ -3,8 +3,8 @@
 use crate::{
     cluster::Cluster,
     commands::{apply, stores},
-    error::{Result, lift_display},
 };
+use holdfast_core::{Result, fault::invalid};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
@@ -49,7 +49,7 @@ pub(super) async fn list(cluster: &Cluster, kind: Kind) -> Result<Vec<Object>> {
         Kind::Policy => serde_json::to_value(apply::policies(cluster).await?),
         Kind::Store => serde_json::to_value(stores::list(cluster).await?),
     };
-    rows.and_then(serde_json::from_value).map_err(lift_display)
+    rows.and_then(serde_json::from_value).map_err(invalid)
 }
 
 pub(super) async fn find(cluster: &Cluster, kind: Kind, name: &str) -> Result<Option<Object>> {

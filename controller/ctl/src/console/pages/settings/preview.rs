@@ -15,7 +15,10 @@ use crate::{
         schedule,
     },
     document::{self, Document},
-    error::{Result, conflict, invalid},
+};
+use holdfast_core::{
+    Result,
+    fault::{conflict, invalid},
 };
 use holdfast_policy::StoreDocument;
 use minijinja::{Value, context, value::Serde};

@@ -2,7 +2,7 @@
 //! the template or the source kind's descriptor, and the document parser has the rules.
 
 use super::objects::Kind;
-use crate::error::{Result, invalid};
+use holdfast_core::{Result, fault::invalid};
 use holdfast_kind::document::Input::{self, Flag, Lines, Number, Section, Text, Words};
 use serde_json::Value as Json;
 

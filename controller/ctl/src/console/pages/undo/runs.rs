@@ -5,10 +5,13 @@ use crate::{
     cluster::Cluster,
     commands::undo::{self, Prepared},
     console::http::failure::Failure,
-    error::{Result, conflict, internal, not_found},
 };
-use holdfast_core::{ErrorKind, message};
-use holdfast_restore::undo::order::Report;
+use holdfast_core::{
+    ErrorKind, Result,
+    fault::{conflict, internal, not_found},
+    message,
+};
+use holdfast_job::undo::Report;
 use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use std::{

@@ -4,8 +4,9 @@ use super::{
     promote::is_old_primary_running,
     replica::{Replica, is_built},
 };
+use crate::config::{STANDBYS, StandbyConfig};
 use holdfast_core::Name;
-use holdfast_engine::config::{Config, actions::StandbyConfig};
+use holdfast_engine::config::Config;
 use holdfast_proto::v1::StandbyStatus;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -34,8 +35,8 @@ impl Standbys {
     ) {
         loop {
             let config = Arc::clone(&settings.borrow_and_update());
-            let polls: Vec<_> = config
-                .standby
+            let polls: Vec<_> = STANDBYS
+                .of(&config)
                 .iter()
                 .map(|(name, section)| poll(name, section))
                 .collect();

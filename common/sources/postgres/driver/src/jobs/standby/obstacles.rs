@@ -2,17 +2,12 @@
 
 use super::replica::Replica;
 use crate::{
+    config::StandbyConfig,
     restore::{self as postgres, StandbyGap, StandbyPosition},
     source::will_confirm,
 };
-use holdfast_core::HasKind as _;
-use holdfast_engine::{
-    config::actions::StandbyConfig,
-    error::{AgentError, Result, error_with_hint},
-    job_context::JobContext,
-    restore_job::journal,
-    sources,
-};
+use holdfast_core::{Fault, HasKind as _, Result, fault};
+use holdfast_engine::{job_context::JobContext, restore_job::journal, sources};
 use holdfast_proto::v1::CheckFinding;
 use std::time::Duration;
 
@@ -108,16 +103,16 @@ fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()>
     } else {
         return Ok(());
     };
-    Err(AgentError::conflict(message))
+    Err(fault::conflict(message))
 }
 
 /// Retries transient errors until [`ARCHIVE_TIMEOUT`], because giving up permits the promotion. Then returns the last one.
 async fn compare_with_retries(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
-    let mut last_error = AgentError::timeout("timed out");
+    let mut last_error = fault::timeout("timed out");
     let attempts = async {
         loop {
             match compare_with_archive(context, section).await {
-                Err(error) if error.kind().is_transient() && !context.is_cancelled() => {
+                Err(error) if error.kind.is_transient() && !context.is_cancelled() => {
                     tracing::warn!(%error, "cannot compare the standby with the archive; will retry");
                     last_error = error;
                 }
@@ -136,7 +131,7 @@ async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> 
     // would count as missing.
     let replica = Replica::query(section).await?;
     let (Some(segment_size), Some(received)) = (replica.segment_size, replica.wal_end) else {
-        return Err(AgentError::Invalid("the standby reported no WAL position".into()));
+        return Err(fault::invalid("the standby reported no WAL position"));
     };
     let position = StandbyPosition {
         dir: section.data_dir.clone(),
@@ -149,7 +144,7 @@ async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> 
     };
     postgres::standby_gap(journal, position)
         .await
-        .map_err(error_with_hint)
+        .map_err(Fault::from)
 }
 
 fn finding(why: String, fix: String) -> CheckFinding {

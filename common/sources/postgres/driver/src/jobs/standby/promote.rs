@@ -1,16 +1,16 @@
 //! Promotes a standby, unless its old primary may still accept writes or it has other obstacles.
 
 use super::{obstacles::Obstacles, replica::Replica};
-use crate::restore::{self as postgres, DataDir, Network};
-use holdfast_core::ErrorKind;
+use crate::{
+    config::StandbyConfig,
+    restore::{self as postgres, DataDir, Network},
+};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
-    config::actions::StandbyConfig,
-    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     sources,
 };
-use holdfast_net::Fault;
 use holdfast_process::RunAs;
 use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, StartedServer};
 use std::{
@@ -50,12 +50,10 @@ pub async fn run(
     );
     tokio::select! {
         biased;
-        () = context.cancelled() => Err(AgentError::Interrupted(
-            "the job was cancelled; a promotion that has begun continues".into(),
-        )),
+        () = context.cancelled() => Err(fault::interrupted("the job was cancelled; a promotion that has begun continues")),
         finished = promotion => finished.unwrap_or_else(|_| {
             let message = "the standby does not accept writes yet; a promotion that has begun continues";
-            Err(AgentError::timeout(message))
+            Err(fault::timeout(message))
         }),
     }
 }
@@ -67,7 +65,7 @@ pub async fn preflight(context: &JobContext, section: &StandbyConfig, force: boo
     let obstacles = Obstacles::find(context, section, &replica).await?;
     let mut warnings = Vec::new();
     match obstacles.describe() {
-        Some(reason) if !force => return Err(AgentError::conflict(reason)),
+        Some(reason) if !force => return Err(fault::conflict(reason)),
         overridden => warnings.extend(overridden),
     }
     warnings.extend(obstacles.archive_warning.map(|finding| finding.why));
@@ -93,7 +91,7 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
         && !force
     {
         let message = format!("the standby was not promoted: {reason}. To promote it anyway, use --force");
-        return Err(AgentError::conflict(message));
+        return Err(fault::conflict(message));
     }
     // A network fault delays the comparison with the archive, and the primary may return when that fault ends.
     if !force && primary_checked_at.elapsed() > PRIMARY_CHECK_AGE_MAX {
@@ -102,13 +100,13 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     // A cancellation may end that comparison, which is only a warning, before `run` notices it.
     if context.is_cancelled() {
         let message = "the job was cancelled; the standby was not promoted";
-        return Err(AgentError::Interrupted(message.into()));
+        return Err(fault::interrupted(message));
     }
     let pgdata = format!("--pgdata={}", section.data_dir.display());
     let output = programs.run("pg_ctl", &["promote", "--no-wait", &pgdata]).await?;
     if !output.status.success() {
         let reason = holdfast_core::escape(String::from_utf8_lossy(&output.stderr).trim());
-        return Err(AgentError::fault(
+        return Err(Fault::new(
             ErrorKind::Io,
             format!("cannot promote the standby: {reason}"),
         ));
@@ -120,7 +118,7 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     while !after.accepts_writes {
         if has_recovery_ended {
             let message = "the server is promoted but read-only; turn default_transaction_read_only off";
-            return Err(AgentError::conflict(message));
+            return Err(fault::conflict(message));
         }
         has_recovery_ended = !after.is_standby;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -206,7 +204,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let message = format!("the standby was not promoted: {reason}; stop it first, or use --force");
-    Err(AgentError::conflict(message))
+    Err(fault::conflict(message))
 }
 
 /// Whether the `primary` setting reaches a writable server of the same PostgreSQL cluster on an earlier timeline. The
@@ -240,7 +238,7 @@ impl Programs {
         let path = section.data_dir.clone();
         blocking(move || {
             let not_built = || {
-                AgentError::Invalid(format!(
+                fault::invalid(format!(
                     "{} holds no cluster; build the standby first",
                     path.display()
                 ))
@@ -248,8 +246,8 @@ impl Programs {
             if !path.exists() {
                 return Err(not_built());
             }
-            let data = DataDir::open(&path).map_err(error_with_hint)?;
-            let version = data.read("PG_VERSION", VERSION_MAX).map_err(error_with_hint)?;
+            let data = DataDir::open(&path)?;
+            let version = data.read("PG_VERSION", VERSION_MAX)?;
             let major = version.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse().ok());
             let owner = data.owner();
             let dir = installed_programs_dir(major.ok_or_else(not_built)?, owner)?;
@@ -271,9 +269,8 @@ impl Programs {
         let timeout = format!("--timeout={CONNECT_TIMEOUT_SECONDS}");
         let output = self.run("pg_isready", &[&timeout, &server]).await?;
         if output.status.code() == Some(NO_ATTEMPT) {
-            return Err(AgentError::Invalid(
-                "pg_isready rejects the connection string of the primary; correct `primary` in agent.toml"
-                    .into(),
+            return Err(fault::invalid(
+                "pg_isready rejects the connection string of the primary; correct `primary` in agent.toml",
             ));
         }
         Ok(output.status.code() == Some(NO_RESPONSE))
@@ -303,7 +300,7 @@ impl Programs {
             .env("PGCONNECT_TIMEOUT", CONNECT_TIMEOUT_SECONDS);
         let finished = tokio::time::timeout(PROGRAM_TIMEOUT, command.output()).await;
         let output = finished.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        output.map_err(AgentError::io("run", &program))
+        output.map_err(fault::io_at("run", &program))
     }
 }
 
@@ -312,7 +309,7 @@ pub fn installed_programs_dir(major: u32, owner: RunAs) -> Result<PathBuf> {
     let dir = postgres::programs(major, owner);
     dir.filter(|dir| ["psql", "pg_isready"].iter().all(|name| dir.join(name).is_file()))
         .ok_or_else(|| {
-            AgentError::Invalid(format!(
+            fault::invalid(format!(
                 "the server and client programs of PostgreSQL {major} were not found; install them"
             ))
         })

@@ -1,11 +1,10 @@
 //! Queries the server of a `[standby.NAME]` section for its replication state.
 
-use crate::source::{Session, column};
-use holdfast_core::{ErrorKind, UnixMillis};
-use holdfast_engine::{
-    config::actions::StandbyConfig,
-    error::{AgentError, Result},
+use crate::{
+    config::StandbyConfig,
+    source::{Session, column},
 };
+use holdfast_core::{ErrorKind, Result, UnixMillis, fault};
 use holdfast_postgres::{Lsn, SegmentSize};
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -64,13 +63,7 @@ impl Replica {
     /// Queries the server. Fails if it does not respond, or does not run in the section's data directory.
     pub async fn query(section: &StandbyConfig) -> Result<Self> {
         let result = tokio::time::timeout(TIMEOUT, Self::query_without_timeout(section)).await;
-        result.unwrap_or_else(|_| {
-            Err(AgentError::server(
-                ErrorKind::Timeout,
-                ACTION,
-                "it did not respond",
-            ))
-        })
+        result.unwrap_or_else(|_| Err(fault::server(ErrorKind::Timeout, ACTION, "it did not respond")))
     }
 
     async fn query_without_timeout(section: &StandbyConfig) -> Result<Self> {
@@ -80,7 +73,7 @@ impl Replica {
         let actual = Path::new(column::<&str>(&row, 0)?);
         let expected = section.data_dir.canonicalize().ok();
         if expected.is_none() || actual.canonicalize().ok() != expected {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "the standby's `connection` in agent.toml reaches the server in {}, not the one in {}",
                 actual.display(),
                 section.data_dir.display()

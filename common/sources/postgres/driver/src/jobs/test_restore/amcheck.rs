@@ -6,10 +6,8 @@
 
 use super::collations::CollationMismatches;
 use crate::restore::{Network, scratch_settings};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    test_restore::findings::Findings,
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::test_restore::findings::Findings;
 use holdfast_process::RunAs;
 use std::{
     io::{BufRead as _, BufReader, Read},
@@ -95,13 +93,13 @@ pub fn run(
         .take()
         .map(|out| thread::spawn(move || read_stderr(out)));
     let status = loop {
-        if let Some(status) = child.try_wait().map_err(AgentError::io("wait for", program))? {
+        if let Some(status) = child.try_wait().map_err(fault::io_at("wait for", program))? {
             break status;
         }
         if is_cancelled() {
             let _ = child.kill();
             let _ = child.wait();
-            return Err(AgentError::Interrupted("the job was cancelled".into()));
+            return Err(fault::interrupted("the job was cancelled"));
         }
         thread::park_timeout(POLL_INTERVAL);
     };

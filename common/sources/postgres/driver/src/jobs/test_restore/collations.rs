@@ -8,8 +8,7 @@
 
 use super::queries::Server;
 use crate::source::column;
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::error::Result;
+use holdfast_core::{ErrorKind, HasKind as _, Result};
 use std::collections::HashSet;
 
 /// Maximum number of index names held in memory. No real cluster comes close.
@@ -106,7 +105,7 @@ impl CollationMismatches {
 fn ignore_errors<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Ok(result) => Ok(Some(result)),
-        Err(error) if error.kind() == ErrorKind::Interrupted => Err(error),
+        Err(error) if error.kind == ErrorKind::Interrupted => Err(error),
         Err(error) => {
             tracing::debug!(%error, "cannot determine collation versions");
             Ok(None)

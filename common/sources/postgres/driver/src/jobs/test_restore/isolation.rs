@@ -5,8 +5,7 @@
 
 use super::queries::Server;
 use crate::{restore::Network, source::column};
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use std::collections::BTreeSet;
 
 /// Lists the *connectors*: foreign data wrappers, `dblink` and untrusted languages, which let SQL statements connect to
@@ -26,14 +25,14 @@ pub async fn examine(server: &Server<'_>, roles: &[String], network: Network) ->
             format!("the cluster uses {}", Vec::from_iter(names.clone()).join(", ")),
             names.iter().all(|name| LIBPQ_CONNECTORS.contains(&name.as_str())),
         ),
-        Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
+        Err(error) if error.kind == ErrorKind::Interrupted => return Err(error),
         Err(error) => (
             format!("the cluster's foreign servers cannot be listed ({error})"),
             false,
         ),
     };
     if network == Network::Shared {
-        return Err(AgentError::NotAllowed(format!(
+        return Err(fault::denied(format!(
             "{description}, and its server could reach production because this agent cannot create a network namespace; \
              install util-linux and grant the agent CAP_SYS_ADMIN, or drill on another agent"
         )));

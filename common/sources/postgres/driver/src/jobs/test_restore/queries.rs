@@ -7,11 +7,8 @@ use crate::{
     restore::scratch_settings,
     source::{Session, column},
 };
-use holdfast_core::{ErrorKind, HasKind as _, count_of};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    test_restore::findings::Findings,
-};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, count_of, fault};
+use holdfast_engine::test_restore::findings::Findings;
 use holdfast_net::job_records::CheckFinding;
 use holdfast_proto::v1::TableRows;
 use std::{
@@ -112,19 +109,19 @@ impl Server<'_> {
             for database in ["postgres", "template1"] {
                 let opened = match self.session(role, database).await {
                     // Only a superuser may set the session options, so retry without them.
-                    Err(error) if error.kind() == ErrorKind::Denied => {
+                    Err(error) if error.kind == ErrorKind::Denied => {
                         Session::open(&self.settings(role, database).into(), self.cancel).await
                     }
                     opened => opened,
                 };
                 match opened {
                     Ok(session) => return query_server_info(&session).await,
-                    Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
+                    Err(error) if error.kind == ErrorKind::Interrupted => return Err(error),
                     Err(error) => last_error = Some(error),
                 }
             }
         }
-        Err(last_error.unwrap_or_else(|| AgentError::Internal("no role was tried".into())))
+        Err(last_error.unwrap_or_else(|| fault::internal("no role was tried")))
     }
 
     /// Runs the constraint, index and row checks on all databases.
@@ -230,7 +227,7 @@ impl Server<'_> {
                     .iter()
                     .map(|row| Ok((column(row, 0)?, column(row, 1)?, column(row, 2)?)));
                 let tables = tables.collect::<Result<Vec<(String, String, bool)>>>()?;
-                Ok::<_, AgentError>((session, tables))
+                Ok::<_, Fault>((session, tables))
             };
             let (mut session, mut tables) = match listing.await {
                 Ok(listing) => listing,
@@ -313,14 +310,14 @@ async fn query_server_info(session: &Session) -> Result<ServerInfo> {
     if column(&role_row, 1)? {
         return Ok(info);
     }
-    Err(AgentError::Server {
-        action: "connect to the scratch server as a superuser",
-        message: format!(
+    Err(fault::server(
+        ErrorKind::Denied,
+        "connect to the scratch server as a superuser",
+        format!(
             "the role created by initdb, {:?}, cannot log in, and no other superuser is known",
             info.role
         ),
-        kind: ErrorKind::Denied,
-    })
+    ))
 }
 
 /// Returns the subject, reason and remedy of the finding for an invalid index or constraint.
@@ -353,12 +350,12 @@ fn describe_invalid(name: &str, database: &str, object: &str, table: &str) -> (S
 /// Records a failed query. An error caused by the cluster's data is a finding. Any other error, such as a missing
 /// library, makes the check incomplete.
 fn record_failure(
-    error: AgentError,
+    error: Fault,
     location: &str,
     findings: &mut Findings,
     incomplete_reason: &mut Option<String>,
 ) -> Result<()> {
-    let kind = error.kind();
+    let kind = error.kind;
     let text = message_unless_interrupted(error)?;
     // An extension's library is not installed on this host.
     let is_missing_library = text.contains("$libdir");
@@ -371,8 +368,8 @@ fn record_failure(
 }
 
 /// Returns the error's message, but propagates a cancellation.
-fn message_unless_interrupted(error: AgentError) -> Result<String> {
-    match error.kind() {
+fn message_unless_interrupted(error: Fault) -> Result<String> {
+    match error.kind {
         ErrorKind::Interrupted => Err(error),
         _ => Ok(error.to_string()),
     }
@@ -397,11 +394,7 @@ mod tests {
 
     #[test]
     fn corruption_is_a_finding_but_a_missing_library_is_not() {
-        let failure = |kind, message: &str| AgentError::Server {
-            action: "count the rows",
-            message: message.into(),
-            kind,
-        };
+        let failure = |kind, message: &str| fault::server(kind, "count the rows", message);
         let mut findings = Findings::default();
         let mut incomplete_reason = None;
         let damaged = failure(ErrorKind::Corrupt, "invalid page in block 3");
@@ -417,7 +410,7 @@ mod tests {
         .unwrap();
         assert_eq!(findings.count, 1);
         assert!(incomplete_reason.unwrap().starts_with("shop, public.u: "));
-        let stopped = AgentError::Interrupted("x".into());
+        let stopped = fault::interrupted("x");
         assert!(record_failure(stopped, "shop", &mut findings, &mut None).is_err());
     }
 

@@ -1,6 +1,6 @@
 //! Rejects restored WAL whose replay would write outside the scratch directory.
 
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Result, fault};
 use holdfast_postgres::MadeTablespace;
 
 /// Rejects WAL that creates tablespaces. The server would create them at their original paths, which on the source host
@@ -13,7 +13,7 @@ pub fn reject_any(tablespaces: &[MadeTablespace]) -> Result<()> {
         || "an unreadable location".into(),
         |path| String::from_utf8_lossy(path),
     );
-    Err(AgentError::unsupported(format!(
+    Err(fault::unsupported(format!(
         "the WAL after the backup creates tablespace {} in {location}, so replaying it would write outside the \
              scratch directory; the server was not started. Take a new backup: one that starts after the \
              tablespace was created can be tested",

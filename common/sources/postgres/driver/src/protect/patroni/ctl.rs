@@ -1,11 +1,10 @@
 //! Finds the Patroni process of a server, and runs `patronictl` with its account, configuration and environment.
 
 use crate::detect::PostgresServer;
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::{ErrorKind, Result, escape, fault};
 use holdfast_engine::{
     blocking::blocking,
     detect::{Scan, process::Process, small_text},
-    error::{AgentError, Result},
     setup::protect::host::real_path,
 };
 use holdfast_process::{Network, RunAs, Signal, spawn_group, supervise};
@@ -86,7 +85,7 @@ impl Ctl {
     pub async fn show_config(&self) -> Result<Value> {
         let text = self.run(&["show-config"], String::new()).await?;
         let config = serde_norway::from_str(&text).ok().filter(Value::is_object);
-        config.ok_or_else(|| AgentError::Invalid("patronictl show-config printed no configuration".into()))
+        config.ok_or_else(|| fault::invalid("patronictl show-config printed no configuration"))
     }
 
     /// Merges `patch` into the dynamic configuration. It is not an argument, because `pg_hba` can contain passwords.
@@ -99,7 +98,7 @@ impl Ctl {
         let this = self.clone();
         blocking(move || {
             let failure = |error: io::Error| {
-                AgentError::server(
+                fault::server(
                     ErrorKind::Unavailable,
                     "run patronictl",
                     escape(&error.to_string()),

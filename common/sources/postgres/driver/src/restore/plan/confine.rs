@@ -1,11 +1,8 @@
 //! Checks that this host allows every location that a restore, or the subsequent WAL replay, writes to.
 
-use crate::restore::TablespaceTarget;
+use crate::restore::{TablespaceTarget, error::PostgresError};
 use holdfast_postgres::TablespaceMap;
-use holdfast_restore::{
-    AllowedTargets, RestoreError, Result,
-    error::{io_error, postgres::PostgresError},
-};
+use holdfast_restore::{AllowedTargets, RestoreError, Result, error::io_error};
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path};
 
 /// Refuses disallowed locations before anything is written.

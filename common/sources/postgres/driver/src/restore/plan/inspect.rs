@@ -2,7 +2,9 @@
 
 use super::{DirContent, Plan, TablespaceState, TablespaceTarget, TargetState, shared_links};
 use crate::restore::{
-    Backup, Request, files,
+    Backup, Request,
+    error::PostgresError,
+    files,
     marker::{self, Marker},
     server::process::{has_sessions, is_running, server_using},
     wal::directory,
@@ -10,11 +12,7 @@ use crate::restore::{
 use holdfast_fs::open_dir;
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
 use holdfast_restore::{
-    RestoreError, Result,
-    allowed::resolve_existing as resolve,
-    error::{io_error, postgres::PostgresError},
-    files::is_mount,
-    target_dir,
+    RestoreError, Result, allowed::resolve_existing as resolve, error::io_error, files::is_mount, target_dir,
 };
 use rustix::{fs, io::Errno, process::Pid};
 use std::{

@@ -3,13 +3,13 @@
 //! The backup contains only the link. A server started from it would follow the link and write to the original
 //! cluster's files.
 
-use crate::restore::{Backup, DATA, backup::tablespace_tree};
+use crate::restore::{Backup, DATA, backup::tablespace_tree, error::PostgresError};
 use holdfast_core::ChunkId;
 use holdfast_postgres::{Layout, Place};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_restore::{
     BlobOpener, RestoreError, Result, Snapshot,
-    error::{check_cancelled, postgres::PostgresError},
+    error::check_cancelled,
     read::{
         walk::{self, Visitor},
         wanted::Wanted,

@@ -1,12 +1,10 @@
 //! Chooses the owner of a restored cluster. On another host, this is the account with the same name, whatever its ID is
 //! there.
 
-use crate::restore::{DATA, files::Owner};
+use crate::restore::{DATA, error::PostgresError, files::Owner};
 use holdfast_core::Accounts;
 use holdfast_repo::Entry;
-use holdfast_restore::{
-    Owners, Renumbered, RestoreError, Result, Snapshot, error::postgres::PostgresError, shown,
-};
+use holdfast_restore::{Owners, Renumbered, RestoreError, Result, Snapshot, shown};
 
 /// Returns the cluster's new owner and the ID mapping for its files. With `Owners::ByNumber`, names are ignored.
 ///

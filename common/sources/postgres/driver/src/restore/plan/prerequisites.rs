@@ -3,16 +3,16 @@
 
 use super::{owner, owner_view::OwnerView};
 use crate::restore::{
-    Backup, DATA, SavedConfig, programs,
+    Backup, DATA, SavedConfig,
+    error::PostgresError,
+    programs,
     saved_config::{FILE_SETTINGS, MAIN_CONF},
 };
 use holdfast_core::limits::PG_SETTINGS_MAX;
 use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_postgres::{ConfigFiles, ConfigSyntax, FlatConfig, SettingsFile, is_on};
 use holdfast_process::RunAs;
-use holdfast_restore::{
-    BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, error::postgres::PostgresError,
-};
+use holdfast_restore::{BlobOpener, RestoreError, RestoreOptions, Result, Snapshot};
 use std::{
     cell::RefCell,
     ffi::OsString,

@@ -3,9 +3,9 @@
 //! A copied data directory has the same symlinks as its original, so restoring over the copy would write into the
 //! original.
 
-use crate::restore::{files, server::process::server_using, wal::directory};
+use crate::restore::{error::PostgresError, files, server::process::server_using, wal::directory};
 use holdfast_fs::open_dir;
-use holdfast_restore::{Result, error::postgres::PostgresError};
+use holdfast_restore::Result;
 use rustix::fs::{self, Stat};
 use std::{
     os::fd::{AsFd as _, BorrowedFd},

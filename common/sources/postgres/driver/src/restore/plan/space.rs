@@ -6,14 +6,11 @@
 
 use crate::restore::{
     Plan, StartMode,
+    error::{PostgresError, space_shortfall::SpaceShortfall},
     files::failed,
     marker::{Marker, Phase},
 };
-use holdfast_restore::{
-    Result,
-    error::postgres::{PostgresError, space_shortfall::SpaceShortfall},
-    target_dir,
-};
+use holdfast_restore::{Result, target_dir};
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags},
     io::Errno,
@@ -174,7 +171,7 @@ fn disk_usage(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> r
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_restore::error::postgres::space_shortfall::describe_shortfalls;
+    use crate::restore::error::space_shortfall::describe_shortfalls;
 
     fn demand(dir: &str, device: u64, restored_bytes: u64, replaced_bytes: u64) -> SpaceDemand {
         SpaceDemand {

@@ -1,9 +1,8 @@
 //! Rewrites `tablespace_map` for relocated tablespaces. A server that starts from a backup creates its tablespace links
 //! from this file.
 
-use crate::restore::TablespaceTarget;
+use crate::restore::{TablespaceTarget, error::PostgresError};
 use holdfast_postgres::{MappedTablespace, TablespaceMap};
-use holdfast_restore::error::postgres::PostgresError;
 use std::os::unix::ffi::OsStrExt as _;
 
 /// Returns the map with the new locations of moved tablespaces. If none was moved, the map is returned byte for byte.

@@ -4,7 +4,7 @@
 //! restored job runs.
 
 use crate::restore::{
-    Backup,
+    Backup, PostgresError,
     plan::{
         owner,
         prerequisites::{BackedUpSettings, PRELOAD, library_dir, list_entries},
@@ -13,7 +13,7 @@ use crate::restore::{
 };
 use holdfast_dump::manifest::Database;
 use holdfast_postgres::{PgError, quote_setting};
-use holdfast_restore::{BlobOpener, RestoreError, RestoreOptions, Result, Snapshot};
+use holdfast_restore::{BlobOpener, RestoreOptions, Result, Snapshot};
 use std::path::Path;
 
 /// Extensions that cannot be created or used unless their library is preloaded, in the order in which they must be loaded.
@@ -72,7 +72,7 @@ pub(super) fn for_backup(opener: &mut BlobOpener, snapshot: &Snapshot, major: u3
     let names = match BackedUpSettings::read(opener, snapshot) {
         Ok(settings) => settings.value(PRELOAD).unwrap_or_default(),
         // The backed-up settings are invalid. That is not an error, because the temporary server does not use them.
-        Err(RestoreError::Postgres(_)) => String::new(),
+        Err(error) if error.downcast::<PostgresError>().is_some() => String::new(),
         Err(error) => return Err(error),
     };
     // Never preload Citus, because a copy of a Citus coordinator would read its tables from the production workers.

@@ -1,14 +1,11 @@
 //! Examines and stops a server that may be running, through the handle of its data directory.
 
 use super::{PID_FILE, PID_FILE_LEN_MAX, PidFileState, Start, programs, running_state};
-use crate::restore::{DataDir, NO_ARCHIVE, files};
+use crate::restore::{DataDir, NO_ARCHIVE, error::PostgresError, files};
 use holdfast_core::limits::PG_SETTINGS_MAX;
 use holdfast_postgres::{SettingsFile, end_recovery};
 use holdfast_process::{Network, RunAs};
-use holdfast_restore::{
-    Result,
-    error::{io_error, postgres::PostgresError},
-};
+use holdfast_restore::{Result, error::io_error};
 use std::{
     io,
     os::{fd::BorrowedFd, unix::ffi::OsStrExt as _},

@@ -7,6 +7,7 @@
 use super::{preload, running, scratch_settings};
 use crate::restore::{
     Backup, DataDir, Network, PostgresReport, RecoverTo, Request, ServerState, Start, Until, apply,
+    error::PostgresError,
     instant::{Deferral, served::Served},
     programs, start,
 };
@@ -16,11 +17,7 @@ use holdfast_engine::test_restore::scratch::SOCKET_DIR;
 use holdfast_postgres::{Lsn, PgError, SegmentSize, ServerRole, SettingsFile, StandbyLimits};
 use holdfast_process::RunAs;
 use holdfast_restore::{
-    RestoreError, Result,
-    error::{io_error, postgres::PostgresError},
-    fuse,
-    restorer::RestoreJob,
-    scratch_processes,
+    RestoreError, Result, error::io_error, fuse, restorer::RestoreJob, scratch_processes,
 };
 use std::{
     ffi::OsString,
@@ -444,10 +441,13 @@ impl ScratchServer {
         // Fall back to the host's network if the server cannot be isolated from it.
         let isolation = self.open_data_dir()?.owner().try_without_network();
         let request = self.start_request(major, isolation.map_or(Network::Shared, |()| network), until);
-        match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
-            Ok(started) => Ok(started.state),
+        let error = match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
+            Ok(started) => return Ok(started.state),
+            Err(error) => error,
+        };
+        match error.downcast() {
             // Quote the log in the error, because the log file is about to be removed.
-            Err(RestoreError::Postgres(PostgresError::NotRecovered { said: output, .. })) => {
+            Some(PostgresError::NotRecovered { said: output, .. }) => {
                 let reason = output
                     .lines()
                     .find(|line| line.contains("FATAL:") || line.contains("PANIC:"));
@@ -457,14 +457,14 @@ impl ScratchServer {
                 );
                 Err(DumpError::new(ErrorKind::Io, message).into())
             }
-            Err(RestoreError::Postgres(PostgresError::Replaceable { above, .. })) => {
+            Some(PostgresError::Replaceable { above, .. }) => {
                 let message = format!(
                     "the scratch server was not started, because other users can write to {above}; make root its only \
                      writer, or change TMPDIR or scratch in agent.toml"
                 );
                 Err(DumpError::new(ErrorKind::Denied, message).into())
             }
-            Err(error) => Err(error),
+            _ => Err(error),
         }
     }
 }

@@ -3,12 +3,13 @@
 //! A *partial* segment is one whose end is missing. It comes from an archived `.partial` file, from a stream, or from
 //! the end of a standby's backup. A *stream* is WAL that an agent received continuously over a replication connection.
 
+use crate::restore::{WalJournal as _, error::PostgresError};
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{
     ArchivedSegments, Lsn, Segment, SegmentSize, TargetTimeline, TimelineHistory, TimelineId, WalFile,
     WalPlan, partial_end,
 };
-use holdfast_restore::{BlobOpener, Result, error::postgres::PostgresError, read::journal::Journal};
+use holdfast_restore::{BlobOpener, Result, read::journal::Journal};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The available WAL, excluding that of a cluster that is being replaced.

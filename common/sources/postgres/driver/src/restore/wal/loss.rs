@@ -8,10 +8,12 @@ use super::{
     streamed,
     wal_tablespaces::{segments_to_replay, survey_segment},
 };
-use crate::restore::{Manifest, Note, Plan, RecoverTo, RecoveryPath, Request, WAL, files};
+use crate::restore::{
+    Manifest, Note, Plan, RecoverTo, RecoveryPath, Request, WAL, error::PostgresError, files,
+};
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentSize, WalSurvey};
-use holdfast_restore::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
+use holdfast_restore::{BlobOpener, Result, Snapshot};
 use std::{
     collections::BTreeSet,
     ops::Range,

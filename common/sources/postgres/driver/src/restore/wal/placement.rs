@@ -1,6 +1,6 @@
 //! Writes the WAL that a recovery needs into `pg_wal`.
 
-use crate::restore::files::failed;
+use crate::restore::{WalJournal as _, files::failed};
 use holdfast_fs::{open_below, open_file};
 use holdfast_postgres::{LastPart, SegmentSize, Switch};
 use holdfast_restore::{BlobOpener, RestoreError, Result, read::journal::Journal};

@@ -16,14 +16,14 @@ use super::{
     target::{self, NeededWal, TargetLocation, TargetLookup},
     timelines,
 };
-use crate::restore::{Backup, Note, server::Until};
+use crate::restore::{Backup, Note, error::PostgresError, server::Until};
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{
     Archive, BackupRange, LastPart, Lsn, NeededRange, Recovery, RecoveryMode, RecoveryTarget, Segment,
     SegmentRun, StandbyLimits, Switch, TargetAction, TargetTimeline, TimelineHistory, TimelineId, WalFile,
     WalPlan, plan_wal,
 };
-use holdfast_restore::{BlobOpener, Result, error::postgres::PostgresError, read::journal::Journal};
+use holdfast_restore::{BlobOpener, Result, read::journal::Journal};
 use std::{collections::BTreeSet, sync::atomic::AtomicBool};
 
 /// A `restore_command` that always fails, so that the server falls back to `pg_wal`.

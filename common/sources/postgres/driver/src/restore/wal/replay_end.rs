@@ -4,9 +4,9 @@
 //! position where replay ended is compared with the last commit that the server was given.
 
 use super::wal_tablespaces::{segments_to_replay, survey_segment};
-use crate::restore::{DataDir, Started};
+use crate::restore::{DataDir, Started, error::PostgresError};
 use holdfast_postgres::{Lsn, SegmentSize, WalSurvey};
-use holdfast_restore::{Result, error::postgres::PostgresError};
+use holdfast_restore::Result;
 
 /// The reason in a timeline history file when replay ran out of WAL. PostgreSQL does not translate it.
 const NO_TARGET_REASON: &str = "no recovery target specified";

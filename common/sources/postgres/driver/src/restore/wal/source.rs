@@ -2,6 +2,7 @@
 //! replaced.
 
 use super::old_wal::OldWal;
+use crate::restore::WalJournal as _;
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{Segment, WalFile};
 use holdfast_restore::{BlobOpener, RestoreError, Result, read::journal::Journal};

@@ -3,7 +3,7 @@
 //! The *gap* is the archived WAL that the standby has not received. The archive is the source's journal.
 
 use super::source::WalSource;
-use crate::restore::DataDir;
+use crate::restore::{DataDir, WalJournal as _};
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{Lsn, Segment, SegmentSize, TimelineId, WalFile, WalSurvey};
 use holdfast_restore::{BlobOpener, Result, read::journal::Journal};

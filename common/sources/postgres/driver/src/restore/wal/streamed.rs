@@ -2,12 +2,12 @@
 //! stream.
 
 use super::available_wal::AvailableWal;
-use crate::restore::{Note, RecoverTo};
+use crate::restore::{Note, RecoverTo, WalJournal as _, error::PostgresError};
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{
     LastPart, Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentRun, SegmentSize, WalFile, WalPlan,
 };
-use holdfast_restore::{Result, TailState, error::postgres::PostgresError, read::journal::Journal};
+use holdfast_restore::{Result, TailState, read::journal::Journal};
 
 /// A longer pause between the streams of two timelines may have been an outage of Holdfast, during which the former
 /// primary kept committing.

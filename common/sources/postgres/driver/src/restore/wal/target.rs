@@ -2,15 +2,12 @@
 //! target is refused before anything is written.
 
 use super::source::WalSource;
-use crate::restore::{Manifest, RecoverTo};
+use crate::restore::{Manifest, RecoverTo, error::PostgresError};
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{
     LastPart, Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetScan, WalPlan,
 };
-use holdfast_restore::{
-    BlobOpener, Result,
-    error::{check_cancelled, postgres::PostgresError},
-};
+use holdfast_restore::{BlobOpener, Result, error::check_cancelled};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::atomic::AtomicBool,

@@ -2,13 +2,13 @@
 //! follows.
 
 use super::{available_wal::AvailableWal, source::WalSource};
-use crate::restore::{Backup, Note, RecoverTo};
+use crate::restore::{Backup, Note, RecoverTo, error::PostgresError};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, exact_time};
 use holdfast_postgres::{
     Commit, KnownTimeline, Lsn, RecoveryTarget, RivalTimelines, Segment, TargetTimeline, TimelineActivity,
     TimelineHistory, TimelineId, WalFile, WalSurvey, live_timeline,
 };
-use holdfast_restore::{BlobOpener, RestoreError, Result, error::postgres::PostgresError};
+use holdfast_restore::{BlobOpener, RestoreError, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of segments at the end of a timeline that are searched for its last commit. If none has a commit, the

@@ -5,12 +5,13 @@
 
 use crate::restore::{
     Plan, Request,
+    error::PostgresError,
     files::{self, Owner, failed},
     locked_data_dir,
     plan::{confine, inspect},
 };
 use holdfast_postgres::{MadeTablespace, Segment, SegmentSize, WalSurvey};
-use holdfast_restore::{AllowedTargets, RestoreError, Result, error::postgres::PostgresError, target_dir};
+use holdfast_restore::{AllowedTargets, RestoreError, Result, target_dir};
 use std::{
     collections::BTreeMap,
     ffi::OsStr,

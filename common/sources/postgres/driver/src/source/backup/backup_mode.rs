@@ -2,7 +2,7 @@
 //! version.
 
 use crate::source::session::{Session, column};
-use holdfast_engine::error::Result;
+use holdfast_core::Result;
 use holdfast_postgres::{Lsn, PgVersion};
 
 /// Creates a temporary slot that retains WAL from the redo position of the last checkpoint, which is at or before the

@@ -15,10 +15,8 @@ use crate::{
         session::{Session, column},
     },
 };
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-};
+use holdfast_core::{Result, fault};
+use holdfast_engine::blocking::blocking;
 use holdfast_postgres::quote_setting;
 use holdfast_process::RunAs;
 use std::{collections::BTreeMap, path::Path};
@@ -55,7 +53,7 @@ pub(super) type Files = BTreeMap<&'static str, Vec<u8>>;
 /// directory.
 pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs) -> Result<Files> {
     let paths = query_paths(session, server).await?;
-    let stat = rustix::fs::fstat(&dirs.data_dir).map_err(AgentError::io("inspect", &dirs.data))?;
+    let stat = rustix::fs::fstat(&dirs.data_dir).map_err(fault::io_at("inspect", &dirs.data))?;
     // The files are read as the data directory's owner. A server never runs as root, so if root is the owner, it is not
     // known which files the server may read.
     if stat.st_uid == 0 {
@@ -71,7 +69,7 @@ pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs)
             "a PostgreSQL configuration file is not included in the backup"
         );
     }
-    saved.into_files().map_err(AgentError::internal)
+    saved.into_files().map_err(fault::internal)
 }
 
 /// As [`save`], for a server whose files outside the data directory the agent cannot read.
@@ -97,7 +95,7 @@ pub(super) async fn describe_isolated(session: &Session, server: &Server) -> Res
     }
     SavedConfig::generated(paths, unread, contents)
         .into_files()
-        .map_err(AgentError::internal)
+        .map_err(fault::internal)
 }
 
 async fn query_paths(session: &Session, server: &Server) -> Result<ConfigPaths> {

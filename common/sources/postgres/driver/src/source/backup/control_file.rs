@@ -1,7 +1,7 @@
 //! Reads `global/pg_control` of a running server, and retries until its checksum matches.
 
 use super::directories::ClusterDirs;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Result, fault};
 use holdfast_fs::open_file;
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile, PgError};
 use std::{io::Read as _, os::fd::OwnedFd, path::Path, time::Duration};
@@ -36,12 +36,12 @@ async fn read_in(data: &Path, dir: &OwnedFd) -> Result<(Vec<u8>, ControlFile)> {
 }
 
 fn read_once(data: &OwnedFd, display_path: &Path) -> Result<Vec<u8>> {
-    let file = open_file(data, CONTROL_FILE_PATH.as_bytes()).map_err(AgentError::io("open", display_path))?;
+    let file = open_file(data, CONTROL_FILE_PATH.as_bytes()).map_err(fault::io_at("open", display_path))?;
     // Read one extra byte, so that decoding can detect a file that is too long.
     let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
     file.take(CONTROL_FILE_LEN as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(AgentError::io("read", display_path))?;
+        .map_err(fault::io_at("read", display_path))?;
     Ok(bytes)
 }
 

@@ -2,17 +2,15 @@
 //! them.
 
 use super::BackupContext;
-use crate::source::{
-    Staging,
-    server::{Tablespace, resolve_data_dir},
-};
-use holdfast_engine::{
-    error::Result,
-    selection::{
-        Root, Rules, Selection, open_allowed,
-        postgres::{ClusterRules, increments::ReadPlan, pages::PageWatch},
+use crate::{
+    selection::{ClusterRules, increments::ReadPlan, pages::PageWatch},
+    source::{
+        Staging,
+        server::{Tablespace, resolve_data_dir},
     },
 };
+use holdfast_core::Result;
+use holdfast_engine::selection::{Root, Rules, Selection, open_allowed};
 use holdfast_postgres::{ControlFile, Place};
 use std::{
     collections::BTreeSet,
@@ -71,7 +69,7 @@ pub(super) fn select_data(
             control.blocks_per_file,
             watch,
         );
-        Rules::Cluster(rules.with_plan(plan.cloned()))
+        Rules::Database(Box::new(rules.with_plan(plan.cloned())))
     };
     let data = Root::from_open_dir(
         "/postgresql/data",

@@ -7,13 +7,12 @@
 //! them need a restart.
 
 use super::{directories::ClusterDirs, wal_changes};
-use crate::source::session::{Session, column};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    job_context::Phase,
-    selection::postgres::increments::{Audit, ReadPlan},
-    sources::SnapshotWriter,
+use crate::{
+    selection::increments::{Audit, ReadPlan},
+    source::session::{Session, column},
 };
+use holdfast_core::{Result, fault};
+use holdfast_engine::{job_context::Phase, sources::SnapshotWriter};
 use holdfast_postgres::{
     ChangeScan, ChangedPages, Cluster, ControlFile, Lsn, PageCheck, SystemId, TimelineId,
 };
@@ -182,7 +181,7 @@ impl Planner<'_> {
         let result = tokio::select! {
             result = attempt => result,
             () = self.writer.context.cancelled() => {
-                return Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()));
+                return Err(fault::interrupted("the job was cancelled or its lease expired"));
             }
         };
         if !reading.is_increment && matches!(changes, Changes::FromServer { .. }) {

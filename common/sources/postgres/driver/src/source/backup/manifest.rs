@@ -1,10 +1,8 @@
 //! The `backup.json` file of a PostgreSQL snapshot, which describes the backup for restores and for users.
 
 use super::increments::Reading;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    selection::postgres::pages::DamagedPage,
-};
+use crate::selection::pages::DamagedPage;
+use holdfast_core::{Result, fault};
 use holdfast_postgres::{Lsn, SystemId, TimelineId};
 use serde::Serialize;
 
@@ -69,7 +67,7 @@ impl Manifest {
             manifest: self,
             reading,
         };
-        serde_json::to_vec_pretty(&content).map_err(AgentError::internal)
+        serde_json::to_vec_pretty(&content).map_err(fault::internal)
     }
 }
 

@@ -6,8 +6,7 @@ use crate::source::{
     server::Tablespace,
     session::{Session, column},
 };
-use holdfast_core::ErrorKind;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use std::{io, path::Path};
 
 /// Lists directories that always contain files. A database that is being dropped has the connection limit -2.
@@ -23,7 +22,7 @@ pub(crate) fn check_slot(data_dir: &Path, slot: &str) -> Result<()> {
             "{} is not the data directory of the connected server; correct `data_directory` in agent.toml",
             data_dir.display()
         ))),
-        Err(error) => Err(AgentError::io("inspect", &path)(error)),
+        Err(error) => Err(fault::io_at("inspect", &path)(error)),
     }
 }
 
@@ -71,6 +70,6 @@ async fn find_empty_directory(data_dir: &Path, session: &Session) -> Result<Opti
     Ok(None)
 }
 
-fn refusal(message: String) -> AgentError {
-    AgentError::server(ErrorKind::Invalid, "read the PostgreSQL server's files", message)
+fn refusal(message: String) -> Fault {
+    fault::server(ErrorKind::Invalid, "read the PostgreSQL server's files", message)
 }

@@ -20,27 +20,31 @@ use super::{
     manifest::{self, Manifest},
     manifest_tablespace, slot_name, standby,
 };
-use crate::source::{
-    connection::ReplicationConnection,
-    server::{Server, Tablespace},
-    session::{Session, column},
-};
-use archives::{Archives, ClusterFormat};
-use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
-use holdfast_engine::{
-    blocking::blocking,
-    engine::{Outcome, StreamWriter, record_problem},
-    error::{AgentError, Result},
-    job_context::Phase,
-    selection::postgres::{
+use crate::{
+    selection::{
         increments::ReadPlan,
         pages::{DamagedPage, PageWatch},
     },
+    source::{
+        connection::ReplicationConnection,
+        server::{Server, Tablespace},
+        session::{Session, column},
+    },
+};
+use archives::{Archives, ClusterFormat};
+use holdfast_core::{
+    Clock as _, ErrorKind, Fault, HasKind as _, Result, SystemClock,
+    fault::{self, Origin},
+};
+use holdfast_engine::{
+    blocking::blocking,
+    engine::{Outcome, StreamWriter, record_problem},
+    job_context::Phase,
     sources::writer::{Pass, SnapshotWriter},
 };
 use holdfast_postgres::{IncrementalFrom, Lsn, PAGE_LEN, PageCheck, PgVersion, SegmentSize};
 use holdfast_proto::v1::WalRange;
-use increment::{Increment, REGROWN};
+use increment::{Increment, Regrown};
 use protocol::BaseBackup;
 use std::{sync::Arc, time::Duration};
 
@@ -119,17 +123,13 @@ pub(in crate::source) async fn take(
             Err(error) => error,
         };
         // A failure of the engine also cancels the job.
-        let is_stopped = writer.context.is_cancelled() || error.kind() == ErrorKind::Interrupted;
+        let is_stopped = writer.context.is_cancelled() || error.kind == ErrorKind::Interrupted;
         if is_stopped || !decision.reading.is_increment {
             return Err(error);
         }
         tracing::warn!(%error, "the increment failed; starting another backup");
-        let reason = match error {
-            AgentError::Server { message, .. } => message,
-            other => other.to_string(),
-        };
-        if reason != REGROWN || attempts >= INCREMENT_ATTEMPTS_MAX {
-            obstacle = Some(format!("no increment could be taken from the server: {reason}"));
+        if error.downcast::<Regrown>().is_none() || attempts >= INCREMENT_ATTEMPTS_MAX {
+            obstacle = Some(format!("no increment could be taken from the server: {error}"));
         }
         request.stats.look_again();
         if !request.fast_checkpoint {
@@ -246,8 +246,8 @@ async fn attempt(
     Ok((outcome, received.notes))
 }
 
-fn is_disconnection(error: &AgentError) -> bool {
-    matches!(error, AgentError::Server { .. }) && error.kind() == ErrorKind::Unavailable
+fn is_disconnection(error: &Fault) -> bool {
+    error.origin == Origin::External && error.kind == ErrorKind::Unavailable
 }
 
 /// Whether the WAL since `retained_from` exceeds the limit at which a server ends the connection that holds a slot.
@@ -407,24 +407,25 @@ fn damaged_pages(watch: &PageWatch, stop: Lsn, is_confirmed: bool) -> (Vec<Damag
     watch.damaged()
 }
 
-fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
-    AgentError::server(kind, "back up the PostgreSQL server", message)
+fn failure(kind: ErrorKind, message: impl std::fmt::Display) -> Fault {
+    fault::server(kind, "back up the PostgreSQL server", message)
 }
 
 /// Attributes an error of the replication connection to the server. It would otherwise count as a lost connection to
 /// the controllers, which repeat the backup without reporting a failure.
-fn server_failure(error: AgentError) -> AgentError {
-    match error {
-        AgentError::Remote(fault) => failure(fault.kind, fault.to_string()),
-        other => other,
+fn server_failure(error: Fault) -> Fault {
+    if error.origin == Origin::Local && error.source.is_none() && error.kind != ErrorKind::Interrupted {
+        failure(error.kind, error.message)
+    } else {
+        error
     }
 }
 
-fn conflict(message: &str) -> AgentError {
+fn conflict(message: &str) -> Fault {
     failure(ErrorKind::Conflict, message)
 }
 
 /// The error for data that does not follow the protocol, or that changed in transit.
-fn invalid_response(what: impl std::fmt::Display) -> AgentError {
+fn invalid_response(what: impl std::fmt::Display) -> Fault {
     failure(ErrorKind::Io, format!("its response is invalid: {what}"))
 }

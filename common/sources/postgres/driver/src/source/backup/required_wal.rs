@@ -2,7 +2,7 @@
 //! cluster.
 
 use super::standby;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Result, fault};
 use holdfast_fs::open_file;
 use holdfast_postgres::{Cluster, Lsn, Segment, SegmentSize, TimelineId, WAL_HEADER_LEN, WalFile, WalHeader};
 use std::{collections::BTreeSet, io::ErrorKind, os::fd::OwnedFd, path::Path};
@@ -50,20 +50,20 @@ impl RequiredWal {
         let file = match open_file(wal_dir, name.as_bytes()) {
             Ok(file) => file,
             Err(error) if error.kind() == ErrorKind::NotFound && self.is_standby => {
-                return Err(AgentError::Invalid(standby::missing_wal_message(&name)));
+                return Err(fault::invalid(standby::missing_wal_message(&name)));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Err(AgentError::Invalid(format!(
+                return Err(fault::invalid(format!(
                     "WAL segment {name}, which the backup needs, has been removed: raise max_slot_wal_keep_size \
                      on the server (or set it to -1), and ensure that nothing else removes files from pg_wal"
                 )));
             }
-            Err(error) => return Err(AgentError::io("open", display_path)(error)),
+            Err(error) => return Err(fault::io_at("open", display_path)(error)),
         };
         let mut head = [0; WAL_HEADER_LEN];
-        let read = rustix::io::pread(&file, &mut head, 0).map_err(AgentError::io("read", display_path))?;
+        let read = rustix::io::pread(&file, &mut head, 0).map_err(fault::io_at("read", display_path))?;
         let len = rustix::fs::fstat(&file)
-            .map_err(AgentError::io("inspect", display_path))?
+            .map_err(fault::io_at("inspect", display_path))?
             .st_size;
         let header = WalHeader::decode(head.get(..read).unwrap_or_default())?;
         Ok(header.check(segment, len.cast_unsigned(), &self.cluster)?)

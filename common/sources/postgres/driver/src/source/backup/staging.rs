@@ -1,7 +1,7 @@
 //! A private directory for the files that the server returns during a backup, such as the backup label, until they are
 //! in the snapshot.
 
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Fault, Result, fault};
 use holdfast_net::durable;
 use std::{
     collections::BTreeSet,
@@ -37,7 +37,7 @@ impl Staging {
     /// Creates a staging directory called `name` that contains `files`.
     pub fn of(state_dir: &Path, name: &str, files: &[(&str, &[u8])]) -> Result<Self> {
         let dir = state_dir.join(STAGING_SUBDIR);
-        let created = durable::create_private_dir(&dir).map_err(AgentError::from);
+        let created = durable::create_private_dir(&dir).map_err(Fault::from);
         let in_state = created.and_then(|()| Self::create_with_files(dir.join(name), files));
         in_state.or_else(|error| {
             let in_memory = Path::new(MEMORY_DIR).join(format!("{}{name}", memory_prefix(state_dir)?));
@@ -52,7 +52,7 @@ impl Staging {
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&path)
-            .map_err(AgentError::io("create", &path))?;
+            .map_err(fault::io_at("create", &path))?;
         let staging = Self { path };
         for (name, bytes) in files {
             durable::create(&staging.path.join(name), bytes, durable::PRIVATE_FILE)?;
@@ -83,25 +83,25 @@ impl Staging {
 
     /// Returns the names of the staged files.
     pub(super) fn names(&self) -> Result<BTreeSet<Vec<u8>>> {
-        let entries = fs::read_dir(&self.path).map_err(AgentError::io("list", &self.path))?;
+        let entries = fs::read_dir(&self.path).map_err(fault::io_at("list", &self.path))?;
         let names = entries.map(|entry| entry.map(|entry| entry.file_name().into_vec()));
         names
             .collect::<std::io::Result<_>>()
-            .map_err(AgentError::io("list", &self.path))
+            .map_err(fault::io_at("list", &self.path))
     }
 }
 
 /// Returns the name prefix of the in-memory directories for a state directory. Only one agent owns each state
 /// directory.
 fn memory_prefix(state_dir: &Path) -> Result<String> {
-    let metadata = fs::metadata(state_dir).map_err(AgentError::io("inspect", state_dir))?;
+    let metadata = fs::metadata(state_dir).map_err(fault::io_at("inspect", state_dir))?;
     Ok(format!("holdfast-{:x}-{:x}-", metadata.dev(), metadata.ino()))
 }
 
 fn remove(path: &Path) -> Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(AgentError::io("remove", path)(error))
+            Err(fault::io_at("remove", path)(error))
         }
         _ => Ok(()),
     }

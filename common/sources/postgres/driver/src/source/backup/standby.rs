@@ -16,8 +16,7 @@ use crate::source::{
     Finding,
     session::{Session, column},
 };
-use holdfast_core::ErrorKind;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_postgres::{ControlFile, DbState, Lsn, Segment, SegmentSize, TimelineId};
 use std::time::Duration;
 
@@ -92,7 +91,7 @@ fn describe_staleness(is_receiving: bool, age: i64, last_activity: &str) -> Opti
 }
 
 /// Waits until the server is no longer a standby or cannot be queried, and returns the error.
-pub(super) async fn wait_for_promotion(session: &Session) -> AgentError {
+pub(super) async fn wait_for_promotion(session: &Session) -> Fault {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if let Err(error) = check_not_promoted(session).await {
@@ -131,7 +130,7 @@ pub(super) fn missing_wal_message(name: &str) -> String {
     )
 }
 
-fn promoted_error() -> AgentError {
+fn promoted_error() -> Fault {
     conflict_error(
         "it was promoted during the backup, so the files span two timelines and were discarded; run the backup \
          again to use the new timeline"
@@ -139,8 +138,8 @@ fn promoted_error() -> AgentError {
     )
 }
 
-fn conflict_error(message: String) -> AgentError {
-    AgentError::server(ErrorKind::Conflict, ACTION, message)
+fn conflict_error(message: String) -> Fault {
+    fault::server(ErrorKind::Conflict, ACTION, message)
 }
 
 /// Returns a finding if the only server of a streamed source is a standby, because only a primary is streamed.

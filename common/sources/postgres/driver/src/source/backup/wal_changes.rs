@@ -3,17 +3,13 @@
 
 use super::directories::ClusterDirs;
 use crate::source::wal::download_journal_file;
+use holdfast_core::{Result, fault};
 use holdfast_engine::{
-    blocking::blocking,
-    engine::Stats,
-    error::{AgentError, Result},
-    journal::wire,
-    limits::JobLimits,
-    remote::data_client,
+    blocking::blocking, engine::Stats, journal::wire, limits::JobLimits, remote::data_client,
     sources::SnapshotWriter,
 };
 use holdfast_fs::open_file;
-use holdfast_net::Fault;
+use holdfast_net::status::from_status;
 use holdfast_postgres::{ChangeScan, ChangedPages, Cluster, Segment, WAL_HEADER_LEN, WalHeader};
 use holdfast_proto::v1::FindJournalRequest;
 use parking_lot::Mutex;
@@ -90,7 +86,7 @@ pub(super) async fn read(
                 return Ok(false);
             };
             let copied = io::copy(&mut BufReader::with_capacity(PIECE_LEN, file), &mut local_out);
-            copied.map(|_| true).map_err(AgentError::io("read", &path))
+            copied.map(|_| true).map_err(fault::io_at("read", &path))
         });
         let is_found = match local.await {
             Ok(false) => Box::pin(download(writer, segment, out.clone())).await,
@@ -133,11 +129,11 @@ async fn download(writer: &SnapshotWriter<'_>, segment: Segment, out: ScanWriter
     let response = data_client(writer.connections[0].clone())
         .find_journal(request)
         .await;
-    let Some(file) = response.map_err(Fault::from)?.into_inner().files.pop() else {
+    let Some(file) = response.map_err(from_status)?.into_inner().files.pop() else {
         return Ok(false);
     };
     if !file.divergent.is_empty() {
-        return Err(AgentError::conflict("the journal has conflicting versions of it"));
+        return Err(fault::conflict("the journal has conflicting versions of it"));
     }
     let connections = writer.connections.to_vec();
     download_journal_file(&writer.context.state, connections, writer.source, &file, out).await?;

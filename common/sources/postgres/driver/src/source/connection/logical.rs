@@ -4,13 +4,10 @@ use super::{
     READ_LEN, ReplicationConnection, connection_error, failure, observer::advance_messages, server_error,
     unavailable, wait_for_shutdown, with_timeout,
 };
+use crate::config::ServerSettings;
 use bytes::{Buf as _, Bytes, BytesMut};
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_dump::{Server, Tls, changes::CHANGE_LEN_MAX};
-use holdfast_engine::{
-    config::ServerSettings,
-    error::{AgentError, Result},
-};
 use holdfast_net::client::database_tls;
 use holdfast_postgres::{Lsn, ServerIdentity, ServerMessage};
 use rustls::{
@@ -150,7 +147,7 @@ impl LogicalConnection {
     }
 
     /// Waits until the server closes an idle connection. Cancel-safe.
-    pub async fn closed(&mut self) -> AgentError {
+    pub async fn closed(&mut self) -> Fault {
         loop {
             match self.buffered_message() {
                 Some((message, _)) if message.starts_with(b"E") => return error_of(&message),
@@ -165,7 +162,7 @@ impl LogicalConnection {
     }
 
     /// Returns a future that completes when the server has begun a smart shutdown, which waits for this connection.
-    pub fn shutdown(&self, database: &str) -> impl Future<Output = AgentError> + use<> {
+    pub fn shutdown(&self, database: &str) -> impl Future<Output = Fault> + use<> {
         let (settings, database) = (self.settings.clone(), database.to_owned());
         async move { wait_for_shutdown(&settings, Some(&database)).await }
     }
@@ -223,7 +220,7 @@ fn columns(message: &[u8]) -> Option<Vec<String>> {
     Some(columns)
 }
 
-fn error_of(message: &[u8]) -> AgentError {
+fn error_of(message: &[u8]) -> Fault {
     match ServerMessage::parse(message) {
         Ok(ServerMessage::Error { code, text }) => server_error(&code, text),
         _ => unavailable("the server reported an unreadable error"),
@@ -253,10 +250,10 @@ fn settings_of(server: &Server) -> Result<ServerSettings> {
         .tls_cert_file
         .as_deref()
         .zip(config.tls_key_file.as_deref());
-    let mut tls = database_tls::load(ca_file.as_deref(), identity).map_err(AgentError::Invalid)?;
+    let mut tls = database_tls::load(ca_file.as_deref(), identity).map_err(fault::invalid)?;
     if let (Tls::VerifyCa, Some(ca_file)) = (server.tls(), ca_file) {
         let mut roots = RootCertStore::empty();
-        let certificates = CertificateDer::pem_file_iter(ca_file).map_err(AgentError::invalid)?;
+        let certificates = CertificateDer::pem_file_iter(ca_file).map_err(fault::invalid)?;
         roots.add_parsable_certificates(certificates.map_while(std::result::Result::ok));
         let algorithms = tls.crypto_provider().signature_verification_algorithms;
         let verifier = Arc::new(AnyName { roots, algorithms });

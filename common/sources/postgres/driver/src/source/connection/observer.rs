@@ -7,9 +7,9 @@
 //! command.
 
 use super::{ReplicationConnection, connection_error, start_command, with_timeout};
+use crate::config::ServerSettings;
 use bytes::BytesMut;
-use holdfast_core::{Clock as _, SystemClock};
-use holdfast_engine::{config::ServerSettings, error::Result};
+use holdfast_core::{Clock as _, Result, SystemClock};
 use holdfast_postgres::{Leg, Lsn, standby_status};
 use postgres_protocol::message::frontend;
 use std::ops::Range;

@@ -1,7 +1,8 @@
 //! Detects a smart shutdown, which waits for all sessions without notifying them.
 
 use super::{ReplicationConnection, unavailable};
-use holdfast_engine::{config::ServerSettings, error::AgentError};
+use crate::config::ServerSettings;
+use holdfast_core::Fault;
 use std::time::Duration;
 
 /// Begins the error for the SQLSTATE `cannot_connect_now`, whose own text depends on the server's language.
@@ -10,10 +11,7 @@ pub(super) const NOT_ACCEPTING: &str = "the server is not accepting connections"
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Waits until a server on which the caller has a session is shutting down.
-pub(in crate::source) async fn wait_for_shutdown(
-    settings: &ServerSettings,
-    database: Option<&str>,
-) -> AgentError {
+pub(in crate::source) async fn wait_for_shutdown(settings: &ServerSettings, database: Option<&str>) -> Fault {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         match ReplicationConnection::open(settings, "holdfast", "false", database).await {

@@ -1,20 +1,19 @@
 //! The hosts of a `[postgres.NAME]` section.
 
 use super::{Host, Hosts};
-use crate::source::{
-    Finding, Session, column,
-    connection::ReplicationConnection,
-    session::describe_endpoints,
-    slot_name,
-    stream::{self, AUXILIARY_NAME},
+use crate::{
+    config::{ClusterConfig, ServerFiles, ServerSettings},
+    source::{
+        Finding, Session, column,
+        connection::ReplicationConnection,
+        session::describe_endpoints,
+        slot_name,
+        stream::{self, AUXILIARY_NAME},
+    },
 };
 use async_trait::async_trait;
-use holdfast_core::{HasKind as _, SourceRef};
+use holdfast_core::{HasKind as _, Result, SourceRef, fault};
 use holdfast_dump::hosts::{HostState, STATE_TIMEOUT};
-use holdfast_engine::{
-    config::{ServerFiles, ServerSettings, postgres::ClusterConfig},
-    error::{AgentError, Result},
-};
 use holdfast_postgres::RESTORED_SETTING;
 use std::{path::Path, sync::Arc};
 use tokio::time::timeout;
@@ -34,7 +33,7 @@ impl Hosts<PhysicalHost> {
         source: &SourceRef,
         state_dir: Option<&Path>,
     ) -> Result<Self> {
-        let sections = section.hosts().map_err(AgentError::Invalid)?.into_iter();
+        let sections = section.hosts().map_err(fault::invalid)?.into_iter();
         let all = sections.map(|section| PhysicalHost {
             section,
             streaming: streaming.into(),
@@ -53,9 +52,9 @@ impl Host for PhysicalHost {
         let settings = self.section.server_settings()?;
         let limit = settings.get_connect_timeout().copied().unwrap_or(STATE_TIMEOUT) / 2;
         let error = match timeout(limit, state_from_sql(&settings, slot)).await {
-            Ok(Err(error)) if error.kind().is_transient() => error,
+            Ok(Err(error)) if error.kind.is_transient() => error,
             Ok(result) => return result,
-            Err(_) => AgentError::timeout("the server did not respond in time"),
+            Err(_) => fault::timeout("the server did not respond in time"),
         };
         // Commits that wait for the agent can block every SQL connection.
         timeout(limit, state_from_replication(&settings))
@@ -86,7 +85,7 @@ async fn state_from_sql(settings: &ServerSettings, slot: &str) -> Result<HostSta
     let row = session
         .last_row("query the server's role", &HostState::query(slot))
         .await?;
-    serde_json::from_str(column(&row, 0)?).map_err(AgentError::invalid)
+    serde_json::from_str(column(&row, 0)?).map_err(fault::invalid)
 }
 
 async fn state_from_replication(settings: &ServerSettings) -> Result<HostState> {

@@ -4,16 +4,12 @@
 //! by the time that an interrupted agent resumes, so the agent then also takes the bytes from the stream.
 
 use super::segment_file::SegmentFile;
-use crate::{
-    source::wal::{Streams, to_agent_error},
-    test_hooks::is_paused_by_test,
-};
-use holdfast_core::UnixMillis;
+use crate::{restore::WalJournal as _, source::wal::Streams, test_hooks::is_paused_by_test};
+use holdfast_core::{Result, StreamId, StreamRange, UnixMillis, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     follow::FollowerContext,
-    journal::StreamWriter,
+    journal::{ArchivedFile, StreamWriter},
 };
 use holdfast_net::client::{ConnectOptions, connect};
 use holdfast_postgres::{Segment, StreamedSegment, WalFile};
@@ -48,7 +44,7 @@ impl Archiver {
                 None => file.set_mtime_from_commits(complete_at).await?,
             }
             writer
-                .archive(WalFile::Segment(file.segment()), file.path())
+                .archive(archived(WalFile::Segment(file.segment())), file.path())
                 .await?;
             // Freeing the file's pages takes milliseconds.
             blocking(move || {
@@ -68,7 +64,7 @@ impl Archiver {
         let Some(task) = &mut self.0 else { return Ok(()) };
         let outcome = task.await;
         self.0 = None;
-        outcome.map_err(AgentError::internal)?
+        outcome.map_err(fault::internal)?
     }
 }
 
@@ -94,13 +90,35 @@ pub(super) async fn archive_from_stream(
     };
     tracing::info!(source = %context.source, file = %segment, "archiving a finished segment from the stream");
     let file = SegmentFile::create(&context.dir, segment)?;
-    journal
-        .write_segment(streamed, file.handle())
-        .await
-        .map_err(to_agent_error)?;
+    journal.write_segment(streamed, file.handle()).await?;
     drop(journal);
     // The stream's time remains if the segment has no commit.
     file.set_mtime(streamed.complete_at)?;
     file.set_mtime_from_commits(None).await?;
-    writer.archive(WalFile::Segment(segment), file.path()).await
+    writer
+        .archive(archived(WalFile::Segment(segment)), file.path())
+        .await
+}
+
+/// Describes a WAL file for the journal.
+pub(super) fn archived(name: WalFile) -> ArchivedFile {
+    let len_max = name.len_max() as u64;
+    let has_fixed_len = matches!(name, WalFile::Segment(_) | WalFile::Partial(_));
+    ArchivedFile {
+        name: name.to_string(),
+        lengths: if has_fixed_len {
+            len_max..=len_max
+        } else {
+            0..=len_max
+        },
+        covers: match name {
+            WalFile::Segment(segment) => Some(StreamRange {
+                stream: StreamId(segment.timeline().get().into()),
+                start: segment.start().0,
+                end: segment.end().map_or(u64::MAX, |end| end.0),
+                last_time: 0,
+            }),
+            _ => None,
+        },
+    }
 }

@@ -1,8 +1,7 @@
 //! The warning about a timeline fork: the journal has WAL that is not part of the server's current timeline. The
 //! warning is saved to a file, so that it survives a restart of the agent.
 
-use holdfast_core::UnixMillis;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Result, UnixMillis, fault};
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -27,7 +26,7 @@ impl Fork {
     }
 
     pub fn save(&self, dir: &Path) -> Result<()> {
-        let bytes = serde_json::to_vec(self).map_err(AgentError::internal)?;
+        let bytes = serde_json::to_vec(self).map_err(fault::internal)?;
         Ok(durable::write(&dir.join(FILE), &bytes, durable::PRIVATE_FILE)?)
     }
 

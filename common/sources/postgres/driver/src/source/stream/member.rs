@@ -5,14 +5,12 @@
 //! running after a test. The promoted server is then marked as a *copy*, so that it cannot capture the source later,
 //! for example while the real primary restarts.
 
-use crate::source::{connection::failure, node};
-use holdfast_core::{ErrorKind, StreamRange, UnixMillis};
-use holdfast_engine::{
-    config::{ServerSettings, postgres::ClusterConfig},
-    error::Result,
-    follow::FollowerContext,
-    state::member_password_file,
+use crate::{
+    config::{ClusterConfig, ServerSettings},
+    source::{connection::failure, node},
 };
+use holdfast_core::{ErrorKind, Result, StreamRange, UnixMillis};
+use holdfast_engine::{follow::FollowerContext, state::member_password_file};
 use holdfast_net::durable;
 use holdfast_postgres::TimelineHistory;
 use holdfast_proto::{node_role, v1::DatabaseNode};

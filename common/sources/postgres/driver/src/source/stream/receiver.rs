@@ -11,10 +11,10 @@
 use super::{archiver::Archiver, pacing::Pacing, segment_file::SegmentFile, withheld::Withheld};
 use crate::source::connection::{ReplicationConnection, failure, server_error, unavailable};
 use holdfast_core::{
-    Clock as _, ErrorKind, HasKind as _, SourceRef, StreamId, StreamPosition, SystemClock, UnixMillis,
+    Clock as _, ErrorKind, Fault, HasKind as _, Result, SourceRef, StreamId, StreamPosition, SystemClock,
+    UnixMillis, fault,
 };
 use holdfast_engine::{
-    error::{AgentError, Result},
     follow::{FollowerContext, FollowerState},
     journal::{APPEND_MAX, StreamWriter},
 };
@@ -130,7 +130,7 @@ impl Receiver<'_> {
         self.connection.close().await;
         if reason
             .as_ref()
-            .is_err_and(|error| error.kind() == ErrorKind::Unavailable)
+            .is_err_and(|error| error.kind == ErrorKind::Unavailable)
             && !self.is_synchronous
         {
             // A server that has shut down did not wait for its last WAL to be stored.
@@ -292,7 +292,7 @@ impl Receiver<'_> {
             }
             ServerMessage::Error { code, text } => {
                 let (error, segment_start) = (server_error(&code, text), self.file.segment().start());
-                match error.kind() {
+                match error.kind {
                     ErrorKind::NotFound => Ok(Some(EndReason::Removed(segment_start))),
                     // SQLSTATE `object_in_use`: another connection uses the slot.
                     _ if code == "55006" && self.file.end() == self.leg.from => Ok(Some(EndReason::SlotBusy)),
@@ -420,7 +420,10 @@ impl Receiver<'_> {
                     .await?
             }
         }
-        let is_connected = self.wait_connected(writer.archive(name, &path)).await? && was_connected;
+        let is_connected = self
+            .wait_connected(writer.archive(super::archiver::archived(name), &path))
+            .await?
+            && was_connected;
         tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
         self.progress.confirmed = self.progress.confirmed.max(end);
         if is_connected {
@@ -476,7 +479,7 @@ impl Receiver<'_> {
             return Ok(());
         }
         if at != self.file.segment().start() {
-            return Err(AgentError::Internal(format!(
+            return Err(fault::internal(format!(
                 "the WAL stream would have a hole before {at}"
             )));
         }
@@ -567,7 +570,7 @@ async fn pause(until: Option<Instant>) {
 }
 
 /// The error for a server whose history differs from the journal's.
-pub(super) fn diverged(source: &SourceRef, detail: &str) -> AgentError {
+pub(super) fn diverged(source: &SourceRef, detail: &str) -> Fault {
     failure(
         ErrorKind::Conflict,
         format!(
@@ -577,7 +580,7 @@ pub(super) fn diverged(source: &SourceRef, detail: &str) -> AgentError {
     )
 }
 
-fn stalled() -> AgentError {
+fn stalled() -> Fault {
     failure(
         ErrorKind::Timeout,
         "the controllers are not acknowledging WAL; the agent has disconnected from the server, whose slot retains it",

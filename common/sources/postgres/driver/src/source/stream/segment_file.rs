@@ -2,11 +2,8 @@
 //!
 //! The file is never synced: after a restart, the segment is received again from its start.
 
-use holdfast_core::UnixMillis;
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-};
+use holdfast_core::{Result, UnixMillis, fault};
+use holdfast_engine::blocking::blocking;
 use holdfast_postgres::{Lsn, Segment, WalSurvey};
 use std::{
     fs::{self, File},
@@ -42,7 +39,7 @@ impl SegmentFile {
             .create(true)
             .truncate(true)
             .mode(0o600);
-        let file = options.open(&path).map_err(AgentError::io("create", &path))?;
+        let file = options.open(&path).map_err(fault::io_at("create", &path))?;
         Ok(Self {
             path,
             file: Arc::new(file),
@@ -104,7 +101,7 @@ impl SegmentFile {
             vec![0; len_max.min((self.written - offset) as usize)],
         );
         let read = blocking(move || Ok(file.read_exact_at(&mut bytes, offset).map(|()| bytes))).await?;
-        read.map_err(AgentError::io("read", &self.path))
+        read.map_err(fault::io_at("read", &self.path))
     }
 
     /// Adds bytes to the buffer. The caller must not add more than [`Self::missing_len`].
@@ -124,7 +121,7 @@ impl SegmentFile {
             self.written,
         );
         let written = blocking(move || Ok(file.write_all_at(&buffer, offset).map(|()| buffer))).await?;
-        self.buffer = written.map_err(AgentError::io("write", &self.path))?;
+        self.buffer = written.map_err(fault::io_at("write", &self.path))?;
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
         Ok(())
@@ -139,7 +136,7 @@ impl SegmentFile {
             move || match fs::metadata(original).and_then(|metadata| metadata.modified()) {
                 Ok(time) => file
                     .set_modified(time)
-                    .map_err(AgentError::io("set the time of", &path)),
+                    .map_err(fault::io_at("set the time of", &path)),
                 // The server has just recycled its copy.
                 Err(_) => Ok(()),
             },
@@ -155,7 +152,7 @@ impl SegmentFile {
             let mut survey = WalSurvey::replayed_from(segment.start());
             survey.begin(segment);
             let read = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut survey));
-            read.map_err(AgentError::io("read", &path))?;
+            read.map_err(fault::io_at("read", &path))?;
             Ok(survey.commits().map(|(_, last)| last.at))
         });
         let time = last_commit.await?.max(complete_at);
@@ -164,14 +161,13 @@ impl SegmentFile {
 
     pub fn set_mtime(&self, time: UnixMillis) -> Result<()> {
         let set = self.file.set_modified(UNIX_EPOCH + Duration::from_millis(time));
-        set.map_err(AgentError::io("set the time of", &self.path))
+        set.map_err(fault::io_at("set the time of", &self.path))
     }
 
     /// Continues with the following segment in a new file in `dir`, and returns the finished file.
     pub fn advance(&mut self, dir: &Path) -> Result<Self> {
         let segment = self.segment.next();
-        let segment =
-            segment.ok_or_else(|| AgentError::Invalid("the WAL has reached its last segment".into()))?;
+        let segment = segment.ok_or_else(|| fault::invalid("the WAL has reached its last segment"))?;
         let mut next = Self::create(dir, segment)?;
         next.buffer = std::mem::take(&mut self.buffer);
         Ok(std::mem::replace(self, next))

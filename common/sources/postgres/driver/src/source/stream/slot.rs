@@ -3,18 +3,16 @@
 //! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Every operation that
 //! streaming depends on therefore also works over a replication connection, which has its own connection limit.
 
-use crate::source::{
-    backup::mapping,
-    connection::{ReplicationConnection, unavailable},
-    session::{Session, column},
-};
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
-use holdfast_engine::{
-    blocking::blocking,
+use crate::{
     config::{ServerFiles, ServerSettings},
-    error::{AgentError, Result},
-    setup::protect::record::login_name,
+    source::{
+        backup::mapping,
+        connection::{ReplicationConnection, unavailable},
+        session::{Session, column},
+    },
 };
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
+use holdfast_engine::{blocking::blocking, setup::protect::record::login_name};
 use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
 use std::{
     io,
@@ -102,11 +100,11 @@ impl ServerView {
         let mut connection = match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
             Ok(connection) => connection,
             // SQL was only slow, so try it again with the full timeout.
-            Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::query(settings, slot).await,
+            Err(_) if sql_error.kind == ErrorKind::Timeout => return Self::query(settings, slot).await,
             // Both connections failed. Prefer the SQL error, which includes advice about logins and poolers, unless
             // only the replication error is permanent.
-            Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
-            Err(error) if error.kind().is_transient() => return Err(sql_error),
+            Err(_) if !sql_error.kind.is_transient() => return Err(sql_error),
+            Err(error) if error.kind.is_transient() => return Err(sql_error),
             Err(error) => return Err(error),
         };
         let view = Self::from_replication(&mut connection, settings, slot).await;
@@ -188,7 +186,7 @@ impl ServerView {
     async fn from_row(row: &Row, files: &ServerFiles, slot: &str) -> Result<Self> {
         let unsigned_column = |index| {
             let number: Option<i64> = column(row, index)?;
-            Ok::<_, AgentError>(number.and_then(|number| u64::try_from(number).ok()))
+            Ok::<_, Fault>(number.and_then(|number| u64::try_from(number).ok()))
         };
         let data_directory = files.data_dir(Path::new(column::<&str>(row, 1)?));
         let free_bytes = free_space(data_directory.clone(), files, slot).await;
@@ -272,7 +270,7 @@ fn read_slot_state(path: &Path) -> Result<SlotState> {
     let mut head = [0; STATE_RESTART_LSN_OFFSET + 8];
     match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SlotState::Missing),
-        read => read.map_err(AgentError::io("read", path))?,
+        read => read.map_err(fault::io_at("read", path))?,
     }
     match head.last_chunk().map(|bytes| Lsn(u64::from_ne_bytes(*bytes))) {
         Some(start) if head.starts_with(&STATE_MAGIC.to_ne_bytes()) => Ok(if start.is_zero() {
@@ -330,7 +328,7 @@ async fn query_once(
         session.last_row(action, sql).await
     };
     tokio::time::timeout(limit, query).await.unwrap_or_else(|_| {
-        Err(AgentError::server(
+        Err(fault::server(
             ErrorKind::Timeout,
             action,
             "the server did not respond in time",

@@ -10,24 +10,26 @@ use super::{
     receiver::{EndReason, Overlap, Progress, Receiver, diverged},
     segment_file::SegmentFile,
 };
-use crate::source::{
-    connection::{ReplicationConnection, failure, unavailable},
-    wal::is_spooled,
+use crate::{
+    config::ServerSettings,
+    source::{
+        connection::{ReplicationConnection, failure, unavailable},
+        wal::is_spooled,
+    },
 };
 use holdfast_core::{
-    ErrorKind, HasKind as _, SourceRef, StreamPosition, UnixMillis, limits::JOURNAL_NAMES_ASKED,
+    ErrorKind, Fault, HasKind as _, Result, SourceRef, StreamPosition, UnixMillis,
+    limits::JOURNAL_NAMES_ASKED,
 };
 use holdfast_engine::{
-    config::ServerSettings,
-    error::{AgentError, Result},
     follow::{FollowerContext, Gap},
     journal::{Resume, StreamWriter, wire, within},
     remote::data_client,
 };
 use holdfast_net::{
-    Fault,
     client::{ConnectOptions, connect},
     durable,
+    status::from_status,
 };
 use holdfast_postgres::{
     Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId, WalFile,
@@ -143,7 +145,7 @@ impl Transfer<'_> {
         for segment in segments {
             match archive_from_stream(self.context, &self.writer, segment).await {
                 // Damaged data must not stop the protection of all later commits.
-                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
+                Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {
                     tracing::error!(source = %self.context.source, file = %segment, %error, "cannot read streamed WAL; requesting a backup");
                     self.context.request_backup();
                     self.context.report_gap(Gap {
@@ -335,9 +337,11 @@ impl Transfer<'_> {
             match connection.history_file(timeline).await {
                 Ok(content) => {
                     durable::write(&path, &content, durable::PRIVATE_FILE)?;
-                    self.writer.archive(WalFile::History(timeline), &path).await?;
+                    self.writer
+                        .archive(super::archiver::archived(WalFile::History(timeline)), &path)
+                        .await?;
                 }
-                Err(error) if error.kind() == ErrorKind::NotFound => tracing::warn!(
+                Err(error) if error.kind == ErrorKind::NotFound => tracing::warn!(
                     source = %self.context.source, %timeline,
                     "the server has no history file for this timeline; push it if a copy exists"
                 ),
@@ -388,8 +392,8 @@ async fn find_archived(context: &FollowerContext, files: &[WalFile]) -> Result<B
         let found = data_client(connection)
             .find_journal(request)
             .await
-            .map_err(Fault::from)?;
-        Ok::<_, AgentError>(found.into_inner().files)
+            .map_err(from_status)?;
+        Ok::<_, Fault>(found.into_inner().files)
     };
     let found = within(LOOKUP_TIMEOUT, lookup).await?;
     Ok(found
@@ -399,7 +403,7 @@ async fn find_archived(context: &FollowerContext, files: &[WalFile]) -> Result<B
 }
 
 /// The error for a former primary.
-pub(super) fn superseded(source: &SourceRef, timeline: TimelineId) -> AgentError {
+pub(super) fn superseded(source: &SourceRef, timeline: TimelineId) -> Fault {
     failure(
         ErrorKind::Conflict,
         format!(

@@ -4,11 +4,8 @@
 //! Otherwise the WAL is appended from the segment file. It is not confirmed before either has happened.
 
 use super::{pacing::FAST_SEGMENT_MS, segment_file::SegmentFile};
-use holdfast_core::{Clock as _, SystemClock, UnixMillis};
-use holdfast_engine::{
-    error::Result,
-    journal::{APPEND_MAX, StreamWriter},
-};
+use holdfast_core::{Clock as _, Result, SystemClock, UnixMillis};
+use holdfast_engine::journal::{APPEND_MAX, StreamWriter};
 use holdfast_postgres::Lsn;
 use std::time::Duration;
 use tokio::time::Instant;

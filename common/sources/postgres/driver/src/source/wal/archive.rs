@@ -16,18 +16,17 @@ mod unfinished;
 pub(super) use spooling::Spooling;
 
 use super::cluster_files::{Candidate, ClusterFiles, Stamp};
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_PAGE_FILES};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault, limits::JOURNAL_PAGE_FILES};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
-    error::{AgentError, Result},
     journal::{Journal, PageSession, Sealing, Session, is_session_ended, wire, within},
     remote::data_client,
     state::State,
 };
 use holdfast_net::{
-    Fault,
     client::{ClientTls, ConnectOptions, connect},
+    status::from_status,
 };
 use holdfast_postgres::{SystemId, TimelineId, WalFile};
 use holdfast_proto::v1::{AppendJournalResponse, FindJournalRequest, FindJournalResponse};
@@ -156,7 +155,7 @@ impl Archive {
         let result = archiving.await;
         let error = result.as_ref().err();
         self.is_unreachable.store(
-            error.is_some_and(|error| error.kind().is_transient()),
+            error.is_some_and(|error| error.kind.is_transient()),
             Ordering::Relaxed,
         );
         self.record_push(error);
@@ -177,13 +176,13 @@ impl Archive {
         }
         for _ in 0..QUERY_ATTEMPTS {
             match query().await {
-                Err(error) if error.kind() == ErrorKind::Timeout => {}
-                Err(error) if error.kind().is_transient() => return Err(error),
+                Err(error) if error.kind == ErrorKind::Timeout => {}
+                Err(error) if error.kind.is_transient() => return Err(error),
                 _ => return Ok(()),
             }
         }
         *self.silent_at.lock() = Some(Instant::now());
-        Err(AgentError::timeout("no controller is responding"))
+        Err(fault::timeout("no controller is responding"))
     }
 
     /// Archives a timeline's history file before its first segment.
@@ -199,7 +198,11 @@ impl Archive {
             .archive_one(Arc::clone(files), WalFile::History(timeline))
             .await
         {
-            Err(AgentError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+            Err(error)
+                if error
+                    .io_error()
+                    .is_some_and(|source| source.kind() == std::io::ErrorKind::NotFound) =>
+            {
                 tracing::warn!(
                     source = %self.source, %timeline,
                     "the server has no history file for its timeline, which recovery needs; push it if a copy exists"
@@ -242,7 +245,7 @@ impl Archive {
                 let attempt = self.archive_batch(&mut session_slot, &files, &batch);
                 let timed = tokio::time::timeout(BATCH_TIMEOUT, attempt).await;
                 match timed {
-                    Ok(Err(error)) if !is_session_ended(&error) && !error.kind().is_transient() => {
+                    Ok(Err(error)) if !is_session_ended(&error) && !error.kind.is_transient() => {
                         tracing::info!(%error, source = %self.source, "archiving WAL files individually");
                         batch = Arc::new(vec![open_candidate(&files, name).await?]);
                         continue;
@@ -265,7 +268,7 @@ impl Archive {
                     *session_slot = None;
                     retries_left -= 1;
                 }
-                Err(error) if error.kind().is_transient() && Instant::now() + RETRY_PAUSE < deadline => {
+                Err(error) if error.kind.is_transient() && Instant::now() + RETRY_PAUSE < deadline => {
                     let ((data_dir, uid), allow) = (files.data_dir_and_uid.clone(), self.allow());
                     let current = blocking(move || ClusterFiles::open(&data_dir, uid, &allow)).await;
                     if current.is_ok_and(|current| current.postmaster.is_stopping) {
@@ -396,8 +399,8 @@ impl Archive {
         response: &AppendJournalResponse,
     ) -> Result<()> {
         if response.outcomes.len() != upload_indexes.len() {
-            return Err(AgentError::Internal(
-                "the controllers returned results for the wrong number of files".into(),
+            return Err(fault::internal(
+                "the controllers returned results for the wrong number of files",
             ));
         }
         let mut ahead = self.archived_ahead.lock();
@@ -435,26 +438,26 @@ pub(super) async fn find_source(
         Ok(data_client(connection)
             .find_journal(request)
             .await
-            .map_err(Fault::from)?
+            .map_err(from_status)?
             .into_inner())
     };
     let response = tokio::time::timeout(QUERY_TIMEOUT, query).await;
-    response.unwrap_or_else(|_| Err(AgentError::timeout("no controller is responding")))
+    response.unwrap_or_else(|_| Err(fault::timeout("no controller is responding")))
 }
 
 /// The error for a file that is already archived with different content.
-fn divergent_error(source: &SourceRef, name: WalFile) -> AgentError {
+fn divergent_error(source: &SourceRef, name: WalFile) -> Fault {
     let message = format!(
         "{name} is already archived with different content, which is retained; this server was rolled back, \
          or a copy of it is also archiving. If this is the correct server, stop any others and run \
          `holdfastctl journal reset {source}`"
     );
-    AgentError::server(ErrorKind::Conflict, "archive WAL", message)
+    fault::server(ErrorKind::Conflict, "archive WAL", message)
 }
 
 async fn open_candidate(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
     let opened = open_candidates(Arc::clone(files), vec![name]).await?.pop();
-    opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
+    opened.ok_or_else(|| fault::internal("a file is missing from the batch"))?
 }
 
 /// Opens the files on a blocking thread.

@@ -9,10 +9,10 @@ use super::{
     spool::Spool,
     spool_record::SpoolRecord,
 };
-use holdfast_core::SourceRef;
+use crate::config::archiving_section;
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_engine::{
-    config::{Config, postgres::archiving_section},
-    error::{AgentError, Result},
+    config::Config,
     journal::Journals,
     state::{State, parse_local_name},
 };
@@ -285,11 +285,11 @@ impl Inner {
         let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(AgentError::io("list", &dir)(error)),
+            Err(error) => return Err(fault::io_at("list", &dir)(error)),
         };
         let mut sources = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(AgentError::io("list", &dir))?;
+            let entry = entry.map_err(fault::io_at("list", &dir))?;
             let agent_name = &self.state.membership.name;
             sources.extend(
                 entry

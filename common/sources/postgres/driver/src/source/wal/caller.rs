@@ -1,13 +1,8 @@
 //! Authorises the clients of the WAL socket by their user ID.
 
-use holdfast_core::{Accounts, Name, SourceRef, limits::ACCOUNTS_LEN_MAX};
-use holdfast_engine::{
-    config::{
-        Config,
-        postgres::{ClusterConfig, section_of},
-    },
-    error::{AgentError, Result},
-};
+use crate::config::{CLUSTERS, ClusterConfig, section_of};
+use holdfast_core::{Accounts, Name, Result, SourceRef, fault, limits::ACCOUNTS_LEN_MAX};
+use holdfast_engine::config::Config;
 use std::path::Path;
 
 /// The default user of a PostgreSQL server.
@@ -23,7 +18,7 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
     let allowed = match user.parse() {
         Ok(number) => number,
         Err(_) => uid_of(user, Path::new(Accounts::USERS))?.ok_or_else(|| {
-            AgentError::Invalid(format!(
+            fault::invalid(format!(
                 "there is no user {user} on this host; specify the name or UID of the server's user in \
                  agent.toml:\n\
                  [postgres.{name}]\n\
@@ -34,7 +29,7 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
     if uid == allowed {
         return Ok(());
     }
-    Err(AgentError::NotAllowed(format!(
+    Err(fault::denied(format!(
         "UID {uid} may not push or fetch WAL of {name}; only {user} may. If the server runs as another user, \
          specify that user in agent.toml and reload the agent:\n\
          [postgres.{name}]\n\
@@ -49,8 +44,8 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own_agent: &Name, source: &
         return Ok(());
     }
     let lists_source = |section: &ClusterConfig| source.agent != *own_agent && section.fetch.contains(source);
-    let listing_sections = config
-        .postgres
+    let listing_sections = CLUSTERS
+        .of(config)
         .iter()
         .filter(|(_, section)| lists_source(section));
     let mut first_error = None;
@@ -64,7 +59,7 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own_agent: &Name, source: &
         }
     }
     Err(first_error.unwrap_or_else(|| {
-        AgentError::NotAllowed(format!(
+        fault::denied(format!(
             "agent.toml does not allow fetching WAL of {source} on this host; add this line to the section of \
              the fetching server, and reload the agent:\n\
              fetch = [\"{source}\"]"
@@ -112,7 +107,7 @@ mod tests {
 
     #[test]
     fn fetch_is_allowed_by_any_matching_section() {
-        let config: Config = toml::from_str(
+        let config = crate::config::tests::load(
             "state_dir = \"/s\"\n[postgres.main]\nuser = \"1\"\nsource = \"db1/main\"\n\
              [postgres.copy]\nuser = \"2\"\nfetch = [\"db1/main\", \"db1/other\"]\n\
              [postgres.more]\nuser = \"3\"\nfetch = [\"db1/main\", \"db2/more\"]\n",

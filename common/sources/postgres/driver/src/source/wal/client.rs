@@ -10,8 +10,7 @@ use super::{
     protocol::{HANDLES_MAX, Request, Response, receive, send},
     watchdog::wait_until_frozen,
 };
-use holdfast_core::{ErrorKind, message};
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, Fault, Result, fault, message};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use std::{
     fs::{self, File},
@@ -104,7 +103,7 @@ pub async fn push(push: Push) -> u8 {
 }
 
 async fn try_push(push: &Push, server: Option<&LocalServer>) -> Result<()> {
-    let current_dir = std::env::current_dir().map_err(AgentError::io("find", Path::new(".")));
+    let current_dir = std::env::current_dir().map_err(fault::io_at("find", Path::new(".")));
     let (data, path) = match (server, current_dir) {
         (Some(server), Ok(dir)) if dir != server.data_dir => (server.data_dir.clone(), dir.join(&push.path)),
         (Some(server), _) => (server.data_dir.clone(), push.path.clone()),
@@ -181,7 +180,7 @@ async fn fetch_patiently(fetch: &Fetch) -> u8 {
 }
 
 struct FetchError {
-    error: AgentError,
+    error: Fault,
     is_retryable: bool,
 }
 
@@ -273,7 +272,7 @@ fn server_has_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool
         {
             Ok(false)
         }
-        compared => compared.map_err(AgentError::io("read", &path)),
+        compared => compared.map_err(fault::io_at("read", &path)),
     }
 }
 
@@ -293,7 +292,7 @@ fn create_tmpfiles(path: &Path) -> Vec<OwnedFd> {
 
 /// Links the file to `path`, or copies it if that is not possible.
 fn install_file(mut file: File, len: u64, path: &Path) -> Result<()> {
-    let metadata = file.metadata().map_err(AgentError::io("inspect", path))?;
+    let metadata = file.metadata().map_err(fault::io_at("inspect", path))?;
     if metadata.len() != len {
         return Err(failure("the returned file does not have the announced length"));
     }
@@ -307,7 +306,7 @@ fn install_file(mut file: File, len: u64, path: &Path) -> Result<()> {
         Ok(written) if written == len => Ok(()),
         written => {
             let _ = fs::remove_file(path);
-            written.map_err(AgentError::io("write", path))?;
+            written.map_err(fault::io_at("write", path))?;
             Err(failure("the returned file is truncated"))
         }
     }
@@ -337,12 +336,12 @@ async fn send_request(
     Ok((response, handles))
 }
 
-fn failure(why: &str) -> AgentError {
-    AgentError::server(ErrorKind::Unavailable, "contact the Holdfast agent", why)
+fn failure(why: &str) -> Fault {
+    fault::server(ErrorKind::Unavailable, "contact the Holdfast agent", why)
 }
 
 /// Prints an error to standard error, which the server writes to its log, and returns `code`.
-fn report_error(error: &AgentError, code: u8) -> u8 {
+fn report_error(error: &Fault, code: u8) -> u8 {
     message!("holdfast-agent: {error}");
     code
 }

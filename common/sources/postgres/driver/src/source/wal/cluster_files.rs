@@ -3,9 +3,8 @@
 //! The *client* is the `wal push` command that the server runs. It specifies the data directory, which the agent checks
 //! against `agent.toml`.
 
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use holdfast_engine::{
-    error::{AgentError, Result},
     journal::{FileMetadata, PageFile},
     selection::{open_allowed, open_beneath},
 };
@@ -150,7 +149,7 @@ impl PageFile for Candidate {
                 "{} changed while it was being read; the server will retry",
                 self.name
             );
-            return Err(AgentError::server(ErrorKind::Unavailable, "archive WAL", message));
+            return Err(fault::server(ErrorKind::Unavailable, "archive WAL", message));
         }
         FileMetadata::of(&self.file, &self.name.to_string())
     }
@@ -199,7 +198,7 @@ impl ClusterFiles {
         let dir = data.join(path.parent().unwrap_or(Path::new("")));
         let is_in_wal_dir = dir.canonicalize().is_ok_and(|dir| dir == self.wal_path);
         if !is_in_wal_dir {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "{} is not in the server's WAL directory {}",
                 path.display(),
                 self.wal_path.display()
@@ -214,7 +213,7 @@ impl ClusterFiles {
         let display_path = self.wal_path.join(&text);
         let (file, stat) = open_regular(&self.wal, &text, &display_path)?;
         if self.owner.is_some_and(|owner| owner != stat.st_uid) {
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "{} is not owned by the requesting user",
                 display_path.display()
             )));
@@ -234,10 +233,10 @@ impl ClusterFiles {
             stamp: stamp(&stat),
         };
         self.check_content(&candidate).map_err(|error| match error {
-            AgentError::Io { .. } => error,
+            error if error.io_error().is_some() => error,
             error => {
                 let message = format!("{}: {error}", display_path.display());
-                AgentError::server(error.kind(), "archive WAL", message)
+                fault::server(error.kind, "archive WAL", message)
             }
         })?;
         Ok(candidate)
@@ -251,7 +250,7 @@ impl ClusterFiles {
                 let read = candidate
                     .file
                     .read_at(&mut head, 0)
-                    .map_err(AgentError::io("read", &display_path()))?;
+                    .map_err(fault::io_at("read", &display_path()))?;
                 let header = WalHeader::decode(head.get(..read).unwrap_or_default())?;
                 Ok(header.check(segment, candidate.len, &self.cluster)?)
             }
@@ -268,14 +267,14 @@ impl ClusterFiles {
         candidate
             .file
             .read_exact_at(&mut bytes, 0)
-            .map_err(AgentError::io("read", &display_path))?;
+            .map_err(fault::io_at("read", &display_path))?;
         Ok(TimelineHistory::parse(timeline, &bytes)?)
     }
 
     /// Returns the positions inside a segment at which its timeline ended, according to the server's history files. A
     /// server never removes its history files.
     pub fn switch_points_in(&self, segment: Segment) -> Result<BTreeSet<Lsn>> {
-        let list_error = |error| AgentError::io("list", &self.wal_path)(error);
+        let list_error = |error| fault::io_at("list", &self.wal_path)(error);
         let mut switch_points = BTreeSet::new();
         for entry in rustix::fs::Dir::read_from(&self.wal).map_err(list_error)? {
             let entry = entry.map_err(list_error)?;
@@ -284,7 +283,7 @@ impl ClusterFiles {
                 continue;
             };
             let history = match self.history_of(timeline) {
-                Err(error) if error.kind() == ErrorKind::Io => return Err(error),
+                Err(error) if error.kind == ErrorKind::Io => return Err(error),
                 // Skip invalid history files.
                 Err(_) => continue,
                 Ok(history) => history,
@@ -305,7 +304,7 @@ impl ClusterFiles {
 
     /// Lists the segments of earlier timelines that the server has replayed to their end, oldest first.
     pub fn inherited_segments(&self, history: &TimelineHistory) -> Result<Vec<WalFile>> {
-        let list_error = |error| AgentError::io("list", &self.wal_path)(error);
+        let list_error = |error| fault::io_at("list", &self.wal_path)(error);
         let is_inherited = |segment: &Segment| {
             segment.timeline() < history.timeline()
                 && segment
@@ -351,7 +350,7 @@ impl ClusterFiles {
             candidate
                 .file
                 .read_exact_at(&mut page, offset)
-                .map_err(AgentError::io("read", &display_path))?;
+                .map_err(fault::io_at("read", &display_path))?;
             if !scan.page(&page, segment.start().0 + offset) || !scan_all {
                 break;
             }
@@ -446,10 +445,10 @@ pub(super) fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
 /// Opens a regular file below `dir`. The owner could have put anything at this path, so it is opened without blocking.
 fn open_regular(dir: &OwnedFd, path: &str, display_path: &Path) -> Result<(OwnedFd, rustix::fs::Stat)> {
     let file = open_beneath(dir, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK)
-        .map_err(AgentError::io("open", display_path))?;
-    let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", display_path))?;
+        .map_err(fault::io_at("open", display_path))?;
+    let stat = rustix::fs::fstat(&file).map_err(fault::io_at("inspect", display_path))?;
     if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
-        return Err(AgentError::Invalid(format!(
+        return Err(fault::invalid(format!(
             "{} is not a regular file",
             display_path.display()
         )));
@@ -466,7 +465,7 @@ pub(super) fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<C
         File::from(file)
             .take(CONTROL_FILE_LEN as u64 + 1)
             .read_to_end(&mut bytes)
-            .map_err(AgentError::io("read", &display_path))?;
+            .map_err(fault::io_at("read", &display_path))?;
         match ControlFile::decode(&bytes) {
             Ok(control) => return Ok(control),
             Err(PgError::ChecksumWrong { .. }) if attempts_left > 1 => {}

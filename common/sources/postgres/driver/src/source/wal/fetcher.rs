@@ -5,21 +5,16 @@ mod urgent;
 use super::{
     protocol::HANDLES_MAX,
     spool::create_unlinked,
-    streamed::{Lookup, Streams, to_agent_error},
+    streamed::{Lookup, Streams},
     tmpfiles::ClientTmpFile,
 };
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, limits};
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-    journal::wire,
-    remote::data_client,
-    state::State,
-};
+use crate::restore::WalJournal as _;
+use holdfast_core::{ErrorKind, HasKind as _, Result, SnapshotId, SourceRef, fault, limits};
+use holdfast_engine::{blocking::blocking, journal::wire, remote::data_client, state::State};
 use holdfast_net::{
-    Fault,
     client::{ClientTls, ConnectOptions, Connection, connect_pool},
     retry::Backoff,
+    status::from_status,
 };
 use holdfast_postgres::{Segment, SegmentSize};
 use holdfast_proto::v1::{FindJournalRequest, JournalFile};
@@ -121,7 +116,7 @@ impl Fetcher {
         let dir = state.dir().join(DOWNLOAD_DIR);
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(AgentError::io("remove", &dir)(error));
+                return Err(fault::io_at("remove", &dir)(error));
             }
             _ => {}
         }
@@ -168,7 +163,7 @@ impl Fetcher {
             };
             // Drop the connections, so that the next attempt reconnects.
             self.inner.connections.lock().await.take();
-            if !error.kind().is_transient() || Instant::now() + backoff.peek() >= deadline {
+            if !error.kind.is_transient() || Instant::now() + backoff.peek() >= deadline {
                 return Err(error);
             }
             // An urgent fetch is retried only once, in case the connections were broken.
@@ -304,13 +299,8 @@ impl Inner {
             }),
             Lookup::Streamed(journal, streamed) => {
                 let (out, file) = self.destination(tmpfile)?;
-                journal
-                    .write_segment(streamed, out)
-                    .await
-                    .map_err(to_agent_error)?;
-                (&*file)
-                    .rewind()
-                    .map_err(AgentError::io("rewind", name.as_ref()))?;
+                journal.write_segment(streamed, out).await?;
+                (&*file).rewind().map_err(fault::io_at("rewind", name.as_ref()))?;
                 let (len, filled) = (u64::from(streamed.segment.size().bytes()), streamed.filled());
                 Ok(FetchOutcome::Unfinished { file, len, filled })
             }
@@ -351,7 +341,7 @@ impl Inner {
             let file = Arc::clone(&downloaded);
             blocking(move || Ok(file.sync_data()))
                 .await?
-                .map_err(|error| AgentError::io("sync", name.as_ref())(error))?;
+                .map_err(|error| fault::io_at("sync", name.as_ref())(error))?;
         }
         Ok(Some(downloaded))
     }
@@ -371,9 +361,7 @@ impl Inner {
     /// If the file is missing but an agent's spool may hold it, this fails instead, unless `accept_loss` is set.
     async fn locate(&self, source: &SourceRef, name: &str, accept_loss: bool) -> Result<Option<JournalFile>> {
         if name.is_empty() || name.len() > limits::JOURNAL_NAME_MAX {
-            return Err(AgentError::Invalid(format!(
-                "{name:?} is not the name of a WAL file"
-            )));
+            return Err(fault::invalid(format!("{name:?} is not the name of a WAL file")));
         }
         let request = FindJournalRequest {
             source: Some(wire(source)),
@@ -384,7 +372,7 @@ impl Inner {
         let response = data_client(connection)
             .find_journal(request)
             .await
-            .map_err(Fault::from)?
+            .map_err(from_status)?
             .into_inner();
         self.urgent.lock().answered_at = Some(Instant::now());
         // `tails` lists the spool records of the agents that may hold WAL that is not uploaded yet.
@@ -396,12 +384,12 @@ impl Inner {
                  to `wal fetch` to recover without its WAL",
                 spool.agent, spool.why
             );
-            return Err(AgentError::server(ErrorKind::Unavailable, "fetch WAL", message));
+            return Err(fault::server(ErrorKind::Unavailable, "fetch WAL", message));
         }
         match response.files.into_iter().next() {
-            Some(file) if file.name != name => Err(AgentError::Internal(
-                "the controllers returned a different file name".into(),
-            )),
+            Some(file) if file.name != name => {
+                Err(fault::internal("the controllers returned a different file name"))
+            }
             found => Ok(found),
         }
     }
@@ -418,7 +406,7 @@ impl Inner {
         download_journal_file(&self.state, connections, source, file, out).await?;
         (&*client_handle)
             .rewind()
-            .map_err(|error| AgentError::io("rewind", file.name.as_ref())(error))?;
+            .map_err(|error| fault::io_at("rewind", file.name.as_ref())(error))?;
         Ok(client_handle)
     }
 }
@@ -431,25 +419,23 @@ pub(crate) async fn download_journal_file(
     file: &JournalFile,
     out: impl Write + Send + 'static,
 ) -> Result<()> {
-    let page = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
-    let (root, _) = GrpcSource::root(connections[0].clone(), page)
-        .await
-        .map_err(to_agent_error)?;
+    let page = SnapshotId::try_from(&file.page[..]).map_err(fault::invalid)?;
+    let (root, _) = GrpcSource::root(connections[0].clone(), page).await?;
     let keys = state.keys_for(source);
-    let blobs = GrpcSource::new(connections, keys.vault()).map_err(to_agent_error)?;
-    let opened = Snapshot::open(&root, Arc::new(blobs), keys).map_err(to_agent_error)?;
+    let blobs = GrpcSource::new(connections, keys.vault())?;
+    let opened = Snapshot::open(&root, Arc::new(blobs), keys)?;
     let cleartext = &opened.root().clear;
     // The journal page names its own source, so that another source's WAL cannot be substituted under this name.
     if !cleartext.is_journal || cleartext.source != *source || cleartext.snapshot != page {
-        return Err(AgentError::corrupt(format!(
+        return Err(fault::corrupt(format!(
             "the controllers returned the wrong page for {}",
             file.name
         )));
     }
     let path = format!("/{}", file.name);
     let read = opened.read_file(path.as_bytes(), out).await;
-    if read.map_err(to_agent_error)? != file.len {
-        return Err(AgentError::corrupt(format!(
+    if read? != file.len {
+        return Err(fault::corrupt(format!(
             "the length of {} differs from that in the catalog",
             file.name
         )));

@@ -4,7 +4,7 @@
 //! empty, unnamed files that it created in the destination directory. Once the agent has filled one, the client only
 //! has to link it.
 
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{Fault, Result, fault};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags,
@@ -89,7 +89,7 @@ pub(super) async fn send<T: Serialize>(
     message: &T,
     handles: &[BorrowedFd<'_>],
 ) -> Result<()> {
-    let mut line = serde_json::to_vec(message).map_err(AgentError::internal)?;
+    let mut line = serde_json::to_vec(message).map_err(fault::internal)?;
     line.push(b'\n');
     let (mut remaining, mut handles) = (&line[..], handles);
     while !remaining.is_empty() {
@@ -200,12 +200,12 @@ fn receive_some(input: &UnixStream, bytes: &mut [u8], handles: &mut Vec<OwnedFd>
     Ok(received.bytes)
 }
 
-fn protocol_error(message: &str) -> AgentError {
-    AgentError::Server {
-        action: "communicate over the agent's socket",
-        message: message.to_owned(),
-        kind: holdfast_core::ErrorKind::Unavailable,
-    }
+fn protocol_error(message: &str) -> Fault {
+    fault::server(
+        holdfast_core::ErrorKind::Unavailable,
+        "communicate over the agent's socket",
+        message,
+    )
 }
 
 #[cfg(test)]

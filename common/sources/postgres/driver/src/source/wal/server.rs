@@ -13,16 +13,9 @@ use super::{
     request_slots::RequestSlots,
     tmpfiles::ClientTmpFile,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, NameError, SourceRef};
-use holdfast_engine::{
-    blocking::blocking,
-    config::{
-        Config,
-        postgres::{archiving_section, not_a_member, section_of},
-    },
-    error::{AgentError, Result},
-    state::State,
-};
+use crate::config::{CLUSTERS, archiving_section, not_a_member, section_of};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, NameError, Result, SourceRef, fault};
+use holdfast_engine::{blocking::blocking, config::Config, state::State};
 use holdfast_net::client::ClientTls;
 use std::{
     fs::{self, File},
@@ -163,21 +156,21 @@ impl Socket {
 
 fn listen(socket: &Path) -> Result<UnixListener> {
     if let Some(dir) = socket.parent() {
-        holdfast_core::make_shared_dir(dir, 0o755).map_err(AgentError::io("create", dir))?;
+        holdfast_core::make_shared_dir(dir, 0o755).map_err(fault::io_at("create", dir))?;
     }
     if fs::symlink_metadata(socket).is_ok_and(|metadata| metadata.file_type().is_socket()) {
         if std::os::unix::net::UnixStream::connect(socket).is_ok() {
-            return Err(AgentError::Invalid(format!(
+            return Err(fault::invalid(format!(
                 "another process is listening at {}; stop it, or set another `socket` in agent.toml",
                 socket.display()
             )));
         }
-        fs::remove_file(socket).map_err(AgentError::io("remove", socket))?;
+        fs::remove_file(socket).map_err(fault::io_at("remove", socket))?;
     }
-    let listener = UnixListener::bind(socket).map_err(AgentError::io("listen at", socket))?;
+    let listener = UnixListener::bind(socket).map_err(fault::io_at("listen at", socket))?;
     // Any user may connect. Requests are authorised by the peer credentials.
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))
-        .map_err(AgentError::io("set the permissions of", socket))?;
+        .map_err(fault::io_at("set the permissions of", socket))?;
     Ok(listener)
 }
 
@@ -328,7 +321,7 @@ impl Service {
                     }
                     // The client is willing to wait longer. Closing the connection without a response makes it retry.
                     Err(error)
-                        if error.kind().is_transient()
+                        if error.kind.is_transient()
                             && requested_timeout > FETCH_TIMEOUT_MAX
                             && answer_timeout_ms.is_none() =>
                     {
@@ -349,7 +342,7 @@ impl Service {
             if source.agent != *this_agent {
                 return not_a_member(&source);
             }
-            AgentError::NotAllowed(format!(
+            fault::denied(format!(
                 "no PostgreSQL cluster {0} is allowed on this host; add these lines to agent.toml, with its data directory in \
                  `allow`, and reload the agent:\n[postgres.{0}]",
                 source.source
@@ -393,7 +386,7 @@ impl Service {
             Ok(Some(file)) => {
                 let len = file
                     .metadata()
-                    .map_err(AgentError::io("inspect", Path::new(name)))?
+                    .map_err(fault::io_at("inspect", Path::new(name)))?
                     .len();
                 return Ok(FetchOutcome::File {
                     file: Arc::new(file),
@@ -417,13 +410,13 @@ impl Service {
     /// Resolves a client's source name. `NAME` is the source of the section with that name, or else one of this agent's
     /// sources. `AGENT/NAME` can be any source in the vault.
     fn resolve_source(&self, text: &str) -> Result<SourceRef> {
-        let invalid = |error: NameError| AgentError::Invalid(format!("source {text:?}: {error}"));
+        let invalid = |error: NameError| fault::invalid(format!("source {text:?}: {error}"));
         if text.contains('/') {
             return text.parse().map_err(invalid);
         }
         let name: Name = text.parse().map_err(invalid)?;
         let config = self.archives.config();
-        let section = config.postgres.get(&name);
+        let section = CLUSTERS.of(&config).get(&name);
         let configured = section.and_then(|section| section.source.clone());
         Ok(configured.unwrap_or_else(|| SourceRef {
             agent: self.state.membership.name.clone(),
@@ -434,13 +427,13 @@ impl Service {
     /// Whether the user is root or is named by a section of `agent.toml`.
     fn is_known_user(&self, caller: u32) -> bool {
         let config = self.archives.config();
-        let mut sections = config.postgres.iter();
+        let mut sections = CLUSTERS.of(&config).iter();
         caller == 0 || sections.any(|(name, section)| caller::check(caller, section, name.as_str()).is_ok())
     }
 }
 
-fn failure(kind: ErrorKind, message: &str) -> AgentError {
-    AgentError::server(kind, "serve WAL", message)
+fn failure(kind: ErrorKind, message: &str) -> Fault {
+    fault::server(kind, "serve WAL", message)
 }
 
 /// Sends a refusal to a user that no section names.
@@ -459,9 +452,9 @@ async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
     send(&connection, &Response::Failed { why }, &[]).await
 }
 
-fn failure_response(source: &str, error: &AgentError) -> Response {
+fn failure_response(source: &str, error: &Fault) -> Response {
     let source: String = source.chars().take(LOGGED_NAME_MAX).collect();
-    tracing::warn!(source, %error, kind = error.kind().as_str(), "WAL request failed");
+    tracing::warn!(source, %error, kind = error.kind.as_str(), "WAL request failed");
     Response::Failed {
         why: error.to_string().chars().take(TEXT_MAX).collect(),
     }

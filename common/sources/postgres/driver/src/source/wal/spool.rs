@@ -13,8 +13,11 @@ use super::{
     cluster_files::Stamp,
     spooled_file::{self, SpooledFile, now_millis},
 };
-use holdfast_core::{ErrorKind, count_of, limits::JOURNAL_NAME_MAX};
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{
+    ErrorKind, Result, count_of,
+    fault::{self, FileError},
+    limits::JOURNAL_NAME_MAX,
+};
 #[cfg(test)]
 use holdfast_engine::journal::Sealing;
 use holdfast_repo::VaultKeys;
@@ -115,7 +118,7 @@ impl Spool {
         let mut index = Index::default();
         for ListedFile { name, path, len } in list_files(dir)? {
             if name.ends_with(UNFINISHED_SUFFIX) {
-                fs::remove_file(&path).map_err(AgentError::io("remove", &path))?;
+                fs::remove_file(&path).map_err(fault::io_at("remove", &path))?;
             } else if is_wal_name(&name) {
                 index.last_generation += 1;
                 let entry = load_entry(&path, &keys, len, index.last_generation);
@@ -196,7 +199,9 @@ impl Spool {
 
     /// Passes a result through, and disables the spool if it is a failed sync.
     fn disable_on_sync_error<T>(&self, outcome: Result<T>) -> Result<T> {
-        if let Err(error @ AgentError::Io { action: "sync", .. }) = &outcome {
+        if let Err(error) = &outcome
+            && let Some(FileError { action: "sync", .. }) = error.downcast()
+        {
             tracing::error!(%error, "the WAL spool is disabled until the agent is restarted");
             self.is_broken.store(true, Ordering::Relaxed);
         }
@@ -212,7 +217,7 @@ impl Spool {
             "syncing {} failed; the spool is disabled until the agent is restarted",
             self.dir.display()
         );
-        Err(AgentError::server(ErrorKind::NoSpace, "spool WAL", message))
+        Err(fault::server(ErrorKind::NoSpace, "spool WAL", message))
     }
 
     /// Checks that there is space for a file of `len` bytes, in addition to the files that are still being written.
@@ -221,7 +226,7 @@ impl Spool {
         let needed = spooled_size_max(len).saturating_add(pending_bytes);
         let is_full = usage.bytes.saturating_add(needed) > self.limit
             || usage.files + pending_files >= FILES_MAX as u64;
-        let stat = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("inspect", &self.dir))?;
+        let stat = rustix::fs::statvfs(&self.dir).map_err(fault::io_at("inspect", &self.dir))?;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         let reason = if is_full {
             format!(
@@ -236,7 +241,7 @@ impl Spool {
             return Ok(());
         };
         let message = format!("{} is full: {reason}", self.dir.display());
-        Err(AgentError::server(ErrorKind::NoSpace, "spool WAL", message))
+        Err(fault::server(ErrorKind::NoSpace, "spool WAL", message))
     }
 
     /// Returns the next files to upload, in name order: at most `max_files` of them, and at most `max_bytes` unless
@@ -264,11 +269,11 @@ impl Spool {
     pub fn read(&self, name: &str) -> Result<SpooledFile> {
         let spooled = SpooledFile::open(&self.dir.join(name), &self.keys)?;
         if spooled.metadata.name != name {
-            return Err(AgentError::Server {
-                action: "read the WAL spool",
-                message: format!("the file named {name} contains {}", spooled.metadata.name),
-                kind: ErrorKind::Corrupt,
-            });
+            return Err(fault::server(
+                ErrorKind::Corrupt,
+                "read the WAL spool",
+                format!("the file named {name} contains {}", spooled.metadata.name),
+            ));
         }
         Ok(spooled)
     }
@@ -322,7 +327,7 @@ impl Spool {
     /// harmless.
     pub fn remove(&self, name: &str, generation: u64) -> Result<()> {
         self.remove_entry(name, generation, false, |path| {
-            fs::remove_file(path).map_err(AgentError::io("remove", path))
+            fs::remove_file(path).map_err(fault::io_at("remove", path))
         })
     }
 
@@ -334,9 +339,9 @@ impl Spool {
             match rustix::fs::rename(path, &target) {
                 // The file was deleted externally. Leave an empty placeholder, so that the loss is noticed.
                 Err(Errno::NOENT) => {
-                    File::create_new(&target).map_err(AgentError::io("create", &target))?;
+                    File::create_new(&target).map_err(fault::io_at("create", &target))?;
                 }
-                renamed => renamed.map_err(AgentError::io("rename", path))?,
+                renamed => renamed.map_err(fault::io_at("rename", path))?,
             }
             sync(&aside)?;
             sync(&self.dir)
@@ -361,7 +366,10 @@ impl Spool {
                 _ => return Ok(()),
             };
             match remove_file(&self.dir.join(name)) {
-                Err(AgentError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error)
+                    if error
+                        .io_error()
+                        .is_some_and(|source| source.kind() == std::io::ErrorKind::NotFound) => {}
                 other => other?,
             }
             index.files.remove(name);
@@ -397,7 +405,7 @@ impl Spool {
                     "{name} was spooled on this host and set aside as damaged or rejected: {}",
                     path.display()
                 );
-                Err(AgentError::server(ErrorKind::Corrupt, "fetch WAL", message))
+                Err(fault::server(ErrorKind::Corrupt, "fetch WAL", message))
             }
         }
     }
@@ -426,9 +434,9 @@ pub(super) fn create_unlinked(path: &Path) -> Result<(File, File)> {
         .truncate(true)
         .mode(0o600)
         .open(path);
-    let writer = created.map_err(AgentError::io("create", path))?;
-    let reader = File::open(path).map_err(AgentError::io("open", path));
-    fs::remove_file(path).map_err(AgentError::io("remove", path))?;
+    let writer = created.map_err(fault::io_at("create", path))?;
+    let reader = File::open(path).map_err(fault::io_at("open", path));
+    fs::remove_file(path).map_err(fault::io_at("remove", path))?;
     Ok((writer, reader?))
 }
 
@@ -478,7 +486,7 @@ struct ListedFile {
 
 /// Lists the regular files in a directory.
 fn list_files(dir: &Path) -> Result<Vec<ListedFile>> {
-    let list_error = || AgentError::io("list", dir);
+    let list_error = || fault::io_at("list", dir);
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(list_error())? {
         let entry = entry.map_err(list_error())?;
@@ -496,7 +504,7 @@ fn list_files(dir: &Path) -> Result<Vec<ListedFile>> {
 }
 
 fn sync(dir: &Path) -> Result<()> {
-    holdfast_fs::sync_dir(dir).map_err(AgentError::io("sync", dir))
+    holdfast_fs::sync_dir(dir).map_err(fault::io_at("sync", dir))
 }
 
 #[cfg(test)]

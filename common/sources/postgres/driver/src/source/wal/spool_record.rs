@@ -6,17 +6,12 @@
 //! controllers are unreachable. The marker is written after the controllers confirm the record, and invalidated before
 //! they are asked to close it. It therefore never claims a record that the controllers lack.
 
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    journal::wire,
-    remote::data_client,
-    state::State,
-};
+use holdfast_core::{ErrorKind, Result, SnapshotId, SourceRef, fault};
+use holdfast_engine::{journal::wire, remote::data_client, state::State};
 use holdfast_net::{
-    Fault,
     client::{ClientTls, ConnectOptions, connect},
     durable,
+    status::from_status,
 };
 use holdfast_postgres::SystemId;
 use holdfast_proto::v1::MarkTailRequest;
@@ -159,7 +154,7 @@ impl SpoolRecord {
     }
 
     fn save(&self, marker: &SpoolMarker) -> Result<()> {
-        let bytes = serde_json::to_vec(marker).map_err(AgentError::internal)?;
+        let bytes = serde_json::to_vec(marker).map_err(fault::internal)?;
         Ok(durable::write(&self.marker_path, &bytes, durable::PRIVATE_FILE)?)
     }
 
@@ -176,16 +171,16 @@ impl SpoolRecord {
             data_client(connection)
                 .mark_tail(request)
                 .await
-                .map_err(Fault::from)?;
+                .map_err(from_status)?;
             Ok(())
         };
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(call) => call,
-            Err(_) => Err(AgentError::Server {
-                action: "report the WAL spool to the controllers",
-                message: "the request timed out".into(),
-                kind: ErrorKind::Timeout,
-            }),
+            Err(_) => Err(fault::server(
+                ErrorKind::Timeout,
+                "report the WAL spool to the controllers",
+                "the request timed out",
+            )),
         }
     }
 }

@@ -5,8 +5,7 @@
 //! the controllers remain unreachable. The agent then keeps spooling, as it does while disconnected, because the
 //! server's disk would otherwise fill up.
 
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
 use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 
@@ -84,7 +83,7 @@ impl SpoolRegistration {
     pub fn record_attempt(&self, connection: u64, outcome: &Result<()>) {
         self.state.send_modify(|state| match outcome {
             Ok(()) => state.registered_connection = connection,
-            Err(error) => state.last_failure = Some((error.to_string(), error.kind().is_transient())),
+            Err(error) => state.last_failure = Some((error.to_string(), error.kind.is_transient())),
         });
     }
 
@@ -101,7 +100,7 @@ impl SpoolRegistration {
             "the controllers have not yet been notified that this spool may contain WAL{reason}; the server \
              will retry"
         );
-        Err(AgentError::server(ErrorKind::Unavailable, "spool WAL", message))
+        Err(fault::server(ErrorKind::Unavailable, "spool WAL", message))
     }
 }
 
@@ -110,11 +109,7 @@ mod tests {
     use super::*;
 
     fn failed(kind: ErrorKind) -> Result<()> {
-        Err(AgentError::Server {
-            action: "tell",
-            message: "no".into(),
-            kind,
-        })
+        Err(fault::server(kind, "tell", "no"))
     }
 
     #[tokio::test]

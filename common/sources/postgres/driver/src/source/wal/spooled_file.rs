@@ -12,10 +12,10 @@
 use super::{cluster_files::Candidate, direct_io::DirectWriter};
 use bytes::Bytes;
 use holdfast_core::{
-    ChunkId, Clock as _, ErrorKind, HasKind as _, PackId, SnapshotId, SystemClock, limits::PACK_MAX,
+    ChunkId, Clock as _, ErrorKind, Fault, HasKind as _, PackId, Result, SnapshotId, SystemClock, fault,
+    limits::PACK_MAX,
 };
 use holdfast_engine::{
-    error::{AgentError, Result},
     journal::{FileMetadata, SealedFile, Sealing, piece_lengths},
     remote::Remote,
 };
@@ -91,7 +91,7 @@ fn write_file(
         .truncate(true)
         .mode(MODE)
         .open(path)
-        .map_err(AgentError::io("create", path))?;
+        .map_err(fault::io_at("create", path))?;
     let sink = PackFileSink {
         path: path.to_owned(),
         output: Mutex::new(PackOutput {
@@ -106,7 +106,7 @@ fn write_file(
         len,
         ids,
         metadata: about,
-    } = sealed.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?;
+    } = sealed.ok_or_else(|| fault::internal("a file is missing from the batch"))?;
     let PackOutput { mut file, packs } = sink.output.into_inner();
     let metadata = SpoolMetadata {
         name: candidate.name.to_string(),
@@ -120,15 +120,15 @@ fn write_file(
     };
     tracing::debug!(target: "holdfast::phase", phase = "spool-note");
     let trailer = encode_trailer(sealing, &metadata)?;
-    file.write_all(&trailer).map_err(AgentError::io("write", path))?;
-    let file = file.finish().map_err(AgentError::io("write", path))?;
+    file.write_all(&trailer).map_err(fault::io_at("write", path))?;
+    let file = file.finish().map_err(fault::io_at("write", path))?;
     tracing::debug!(target: "holdfast::phase", phase = "spool-sync");
-    file.sync_data().map_err(AgentError::io("sync", path))?;
+    file.sync_data().map_err(fault::io_at("sync", path))?;
     Ok(metadata)
 }
 
 fn encode_trailer(sealing: &Sealing, metadata: &SpoolMetadata) -> Result<Vec<u8>> {
-    let raw = serde_json::to_vec(metadata).map_err(AgentError::internal)?;
+    let raw = serde_json::to_vec(metadata).map_err(fault::internal)?;
     let id = sealing.keys.data_id(&raw);
     let mut sealer = Sealer::new(Arc::clone(&sealing.keys), sealing.level)?;
     let blob = sealer.seal_data(id, &raw)?;
@@ -171,7 +171,7 @@ impl Remote for PackFileSink {
         output
             .file
             .write_all(&bytes)
-            .map_err(AgentError::io("write", &self.path))?;
+            .map_err(fault::io_at("write", &self.path))?;
         output.packs.push((pack, bytes.len() as u64));
         Ok(())
     }
@@ -188,8 +188,8 @@ pub(super) struct SpooledFile {
 impl SpooledFile {
     /// Opens a file and reads its metadata.
     pub fn open(path: &Path, keys: &Arc<VaultKeys>) -> Result<Self> {
-        let file = File::open(path).map_err(AgentError::io("open", path))?;
-        let len = file.metadata().map_err(AgentError::io("inspect", path))?.len();
+        let file = File::open(path).map_err(fault::io_at("open", path))?;
+        let len = file.metadata().map_err(fault::io_at("inspect", path))?.len();
         let metadata = read_metadata(path, &file, len, keys)?;
         Ok(Self {
             metadata,
@@ -279,7 +279,7 @@ impl SpooledFile {
             if raw.len() != expected_len {
                 return Err(self.damaged("a piece has the wrong length"));
             }
-            out.write_all(&raw).map_err(AgentError::io("write", &self.path))?;
+            out.write_all(&raw).map_err(fault::io_at("write", &self.path))?;
         }
         Ok(())
     }
@@ -312,7 +312,7 @@ impl SpooledFile {
         let packs = &self.metadata.packs;
         let (id, len) = *packs
             .get(index)
-            .ok_or_else(|| AgentError::Internal("there is no such pack".into()))?;
+            .ok_or_else(|| fault::internal("there is no such pack"))?;
         let offset = packs.iter().take(index).map(|(_, len)| *len).sum();
         let len = usize::try_from(len).ok().filter(|len| *len <= PACK_MAX);
         Ok((id, offset, len.ok_or_else(|| self.damaged("a pack is too long"))?))
@@ -322,7 +322,7 @@ impl SpooledFile {
         read(&self.path, &self.file, into, offset)
     }
 
-    fn damaged(&self, reason: &str) -> AgentError {
+    fn damaged(&self, reason: &str) -> Fault {
         damaged(&self.path, reason)
     }
 }
@@ -367,19 +367,19 @@ fn read(path: &Path, file: &File, into: &mut [u8], offset: u64) -> Result<()> {
     file.read_exact_at(into, offset)
         .map_err(|error| match error.kind() {
             std::io::ErrorKind::UnexpectedEof => damaged(path, "it is truncated"),
-            _ => AgentError::io("read", path)(error),
+            _ => fault::io_at("read", path)(error),
         })
 }
 
 /// Whether a read error means that a spooled file is damaged or missing. Other errors may be temporary, such as a busy
 /// disk or a lack of memory or file descriptors.
-pub(super) fn is_damage(error: &AgentError) -> bool {
-    matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound)
+pub(super) fn is_damage(error: &Fault) -> bool {
+    matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound)
 }
 
-fn damaged(path: &Path, reason: &str) -> AgentError {
+fn damaged(path: &Path, reason: &str) -> Fault {
     let message = format!("{} is damaged: {reason}", path.display());
-    AgentError::server(ErrorKind::Corrupt, "read the WAL spool", message)
+    fault::server(ErrorKind::Corrupt, "read the WAL spool", message)
 }
 
 #[cfg(test)]

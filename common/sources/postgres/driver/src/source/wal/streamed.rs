@@ -4,18 +4,14 @@
 //! The newest streamed WAL is in the *stream tail*, which the controllers hold. Older streamed WAL is in *range
 //! entries*: journal files that each hold a range of the stream.
 
-use holdfast_core::{ErrorKind, HasKind as _, RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamId};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    journal::wire,
-    remote::data_client,
-    state::State,
-};
-use holdfast_net::{Fault, client::Connection};
+use crate::restore::WalJournal as _;
+use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, Result, SnapshotId, SourceRef, StreamId, fault};
+use holdfast_engine::{journal::wire, remote::data_client, state::State};
+use holdfast_net::{client::Connection, status::from_status};
 use holdfast_postgres::{Lsn, Segment, SegmentSize, StreamedSegment, StreamedWal, TimelineId, WalFile};
 use holdfast_proto::v1::{self, BrowseJournalRequest, FindJournalRequest};
 use holdfast_restore::{
-    ChunkReader, GrpcJournalRoots, GrpcSource, Journal, JournalFile, RestoreError, TailState, read_tail,
+    ChunkReader, GrpcJournalRoots, GrpcSource, Journal, JournalFile, TailState, read_tail,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -63,11 +59,7 @@ impl Streams<'_> {
         if wal.is_empty() && tail_damage.is_none() {
             return Ok(Lookup::Absent);
         }
-        let size = match journal
-            .streamed_segment_size(timeline)
-            .await
-            .map_err(to_agent_error)?
-        {
+        let size = match journal.streamed_segment_size(timeline).await? {
             Some(size) => Some(size),
             None => later_files.iter().find_map(segment_of).map(Segment::size),
         };
@@ -102,11 +94,11 @@ impl Streams<'_> {
                 "{problem}. Recover from a later snapshot, or pass --accept-loss to `wal fetch` to end the \
                  recovery there"
             );
-            return Err(AgentError::server(ErrorKind::Corrupt, "fetch WAL", message));
+            return Err(fault::server(ErrorKind::Corrupt, "fetch WAL", message));
         }
         // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment holds
         // more WAL.
-        let fork = journal.timeline_start(timeline).await.map_err(to_agent_error)?;
+        let fork = journal.timeline_start(timeline).await?;
         Ok(match streamed {
             Some(streamed) if fork.is_none_or(|fork| streamed.end >= fork) => {
                 Lookup::Streamed(Box::new(journal), streamed)
@@ -117,24 +109,20 @@ impl Streams<'_> {
 
     /// Whether any WAL was streamed into the journal.
     pub async fn has_streamed_wal(&self) -> Result<bool> {
-        let tail = read_tail(self.connection()?, self.source, None)
-            .await
-            .map_err(to_agent_error)?;
+        let tail = read_tail(self.connection()?, self.source, None).await?;
         Ok(!tail.frames.is_empty() || !self.browse(RANGE_ENTRY_PREFIX).await?.files.is_empty())
     }
 
     /// Opens a journal that contains the stream tail and one timeline's range entries and history file.
     pub async fn journal(&self, timeline: TimelineId) -> Result<Journal> {
-        let tail = read_tail(self.connection()?, self.source, None)
-            .await
-            .map_err(to_agent_error)?;
+        let tail = read_tail(self.connection()?, self.source, None).await?;
         let mut listed = self.range_entries(timeline).await?;
         if timeline != TimelineId::FIRST {
             listed.extend(self.find_file(WalFile::History(timeline)).await?);
         }
         let mut files = BTreeMap::new();
         for file in listed {
-            let page = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
+            let page = SnapshotId::try_from(&file.page[..]).map_err(fault::invalid)?;
             let journal_file = JournalFile {
                 len: file.len,
                 page,
@@ -143,7 +131,7 @@ impl Streams<'_> {
             files.insert(file.name, journal_file);
         }
         let keys = &self.state.keys_for(self.source);
-        let blobs = GrpcSource::new(self.connections.clone(), keys.vault()).map_err(to_agent_error)?;
+        let blobs = GrpcSource::new(self.connections.clone(), keys.vault())?;
         let roots = GrpcJournalRoots::new(self.connection()?, Arc::clone(keys));
         let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
         Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))
@@ -165,7 +153,7 @@ impl Streams<'_> {
             match last.filter(|last| listing.more && last.starts_with(&prefix)) {
                 Some(last) if listed.len() <= ENTRIES_MAX => after = last,
                 Some(_) => {
-                    return Err(AgentError::Invalid(format!(
+                    return Err(fault::invalid(format!(
                         "timeline {timeline} of {} has more than {ENTRIES_MAX} range entries; set `keep` in its policy",
                         self.source
                     )));
@@ -191,7 +179,7 @@ impl Streams<'_> {
             with_tails: false,
         };
         let response = data_client(self.connection()?).find_journal(request).await;
-        Ok(response.map_err(Fault::from)?.into_inner().files.pop())
+        Ok(response.map_err(from_status)?.into_inner().files.pop())
     }
 
     async fn browse(&self, after: &str) -> Result<v1::BrowseJournalResponse> {
@@ -201,12 +189,12 @@ impl Streams<'_> {
             generation: None,
         };
         let response = data_client(self.connection()?).browse_journal(request).await;
-        Ok(response.map_err(Fault::from)?.into_inner())
+        Ok(response.map_err(from_status)?.into_inner())
     }
 
     fn connection(&self) -> Result<Connection> {
         let first = self.connections.first().cloned();
-        first.ok_or_else(|| AgentError::Internal("not connected".into()))
+        first.ok_or_else(|| fault::internal("not connected"))
     }
 }
 
@@ -238,10 +226,6 @@ fn entry_prefix(stream: StreamId) -> String {
 
 fn segment_of(file: &v1::JournalFile) -> Option<Segment> {
     Segment::parse(&file.name, SegmentSize::new(file.len).ok()?).ok()
-}
-
-pub(crate) fn to_agent_error(error: RestoreError) -> AgentError {
-    AgentError::fault(error.kind(), error.to_string())
 }
 
 #[cfg(test)]

@@ -7,15 +7,12 @@ use crate::protect::{
     backlog, conf,
     user::{self, Hash},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    setup::protect::{
-        conflict, denied,
-        plan::Plan,
-        record::{AdminLogin, Record},
-        refusal,
-    },
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
+use holdfast_engine::setup::protect::{
+    conflict, denied,
+    plan::Plan,
+    record::{AdminLogin, Record},
+    refusal,
 };
 use holdfast_redis::{Address, Info, RedisError};
 use std::collections::BTreeMap;
@@ -24,7 +21,7 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct Members {
     pub online: Vec<Member>,
-    pub offline: Vec<(Address, RedisError)>,
+    pub offline: Vec<(Address, Fault)>,
 }
 
 impl Members {
@@ -46,21 +43,23 @@ impl Members {
             let found = selected
                 .filter(|_| args.password_file.is_none())
                 .and_then(|selected| selected.server_admin(address));
-            let mut result = Err(AgentError::Internal("no login was tried".into()));
+            let mut result = Err(fault::internal("no login was tried"));
             for admin in given.chain(found.map(Ok)) {
                 if result
                     .as_ref()
-                    .is_err_and(|error| error.kind() != ErrorKind::Unavailable)
+                    .is_err_and(|error| error.kind != ErrorKind::Unavailable)
                 {
                     result = admin.and_then(Member::inspect);
                 }
             }
             match result {
                 Ok(member) => members.online.push(member),
-                Err(AgentError::Redis(error)) if error.kind() == ErrorKind::Unavailable => {
+                Err(error)
+                    if error.downcast::<RedisError>().is_some() && error.kind == ErrorKind::Unavailable =>
+                {
                     members.offline.push((address.clone(), error))
                 }
-                Err(AgentError::Redis(error)) if error.kind() == ErrorKind::Denied => {
+                Err(error) if error.downcast::<RedisError>().is_some() && error.kind == ErrorKind::Denied => {
                     let next = format!(
                         "specify an administrator of all servers with --password-file FILE and --user NAME, or {MANUAL_SETUP}"
                     );
@@ -197,7 +196,7 @@ impl Member {
                     admin.run(change.command, &change.revert)?;
                     let next =
                         "allow that server to replace its configuration files, and repeat this command";
-                    return Err(refusal(error.kind(), error.to_string(), next));
+                    return Err(refusal(error.kind, error.to_string(), next));
                 }
                 Ok(())
             },

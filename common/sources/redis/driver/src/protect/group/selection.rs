@@ -10,10 +10,9 @@ use crate::{
         conf, location,
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _, shell};
+use holdfast_core::{ErrorKind, HasKind as _, Result, shell};
 use holdfast_engine::{
     config::drop_in::config_option,
-    error::Result,
     setup::protect::{
         denied,
         host::{Host, LocalHost},
@@ -220,7 +219,7 @@ fn groups<R>(host: &Host<R>, args: &RedisArgs, sentinel: &RedisServer) -> Result
         ));
     }
     let mut admin = Admin::first_accepted(sentinel, logins, "sentinel.conf").map_err(|error| match error
-        .kind()
+        .kind
     {
         ErrorKind::Denied => denied(
             format!("cannot log in to the Sentinel: {error}"),

@@ -1,7 +1,7 @@
 //! Compares the replaced cluster's segments with streamed ones, so that a shorter local copy never hides acknowledged WAL.
 
 use super::{OldWal, READ_BUFFER_LEN, read_error};
-use crate::restore::wal::available_wal::AvailableWal;
+use crate::restore::{WalJournal as _, wal::available_wal::AvailableWal};
 use holdfast_postgres::{Segment, WalFile, WalSurvey};
 use holdfast_restore::{BlobOpener, Result, read::journal::Journal};
 use std::{

@@ -12,16 +12,13 @@ use super::{
 };
 use crate::{
     restore::{BACKUP, DATA, TABLESPACES, WAL},
+    selection::{ClusterRules, increments::ReadPlan, pages::PageWatch},
     source::server::{Server, Tablespace},
 };
-use holdfast_core::{ErrorKind, limits::PG_TABLESPACE_MAP_MAX};
+use holdfast_core::{ErrorKind, Fault, Result, limits::PG_TABLESPACE_MAP_MAX};
 use holdfast_engine::{
     engine::{Metadata, ReceivedTree, StreamWriter},
-    error::{AgentError, Result},
-    selection::{
-        Rules,
-        postgres::{ClusterRules, increments::ReadPlan, pages::PageWatch},
-    },
+    selection::Rules,
 };
 use holdfast_postgres::{
     BackupLabel, Cluster, ControlFile, EntryKind, IncrementalFile, Layout, Lsn, Place, SegmentSize,
@@ -409,7 +406,7 @@ fn cluster_rules(
 ) -> Rules {
     let watch = format.has_checksums.then(|| Arc::clone(watch));
     let rules = ClusterRules::new(server.version, place, name, format.blocks_per_file, watch);
-    Rules::Cluster(rules.with_plan(Some(Arc::clone(plan))))
+    Rules::Database(Box::new(rules.with_plan(Some(Arc::clone(plan)))))
 }
 
 /// Adds an entry to the tree, unless a local backup would omit it.
@@ -476,7 +473,7 @@ impl Header {
                 path.escape_ascii()
             )));
         }
-        let id = |id: io::Result<u64>| -> std::result::Result<u32, AgentError> {
+        let id = |id: io::Result<u64>| -> std::result::Result<u32, Fault> {
             u32::try_from(id.map_err(invalid_response)?).map_err(invalid_response)
         };
         Ok(Self {

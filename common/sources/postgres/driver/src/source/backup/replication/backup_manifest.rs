@@ -5,7 +5,7 @@
 
 use super::invalid_response;
 use aws_lc_rs::digest::{Context, SHA256};
-use holdfast_engine::error::Result;
+use holdfast_core::Result;
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, SeqAccess, Visitor},

@@ -11,18 +11,18 @@ use super::{
     Description, conflict, invalid_response,
 };
 use crate::source::session::{Session, column};
-use holdfast_core::limits::CHUNK_MIN;
-use holdfast_engine::{
-    engine::{ChangedBlocks, Metadata, ReceivedTree, StreamWriter},
-    error::Result,
-};
+use holdfast_core::{Result, limits::CHUNK_MIN};
+use holdfast_engine::engine::{ChangedBlocks, Metadata, ReceivedTree, StreamWriter};
 use holdfast_postgres::{
     Fork, IncrementalFile, IncrementalFrom, Layout, Lsn, PAGE_LEN, Place, RelationId, TimelineId,
 };
 use std::{collections::BTreeMap, io::Read};
 
 /// The failure after which another attempt can succeed, because it requests the file in full.
-pub(super) const REGROWN: &str = "a relation was truncated and has grown again";
+#[derive(Debug, thiserror::Error)]
+#[error("a relation was truncated and has grown again")]
+pub(super) struct Regrown;
+
 /// The number of truncated relations at which an increment is abandoned. They take up to 4 MiB.
 const TRUNCATIONS_MAX: usize = 100_000;
 
@@ -115,7 +115,7 @@ impl Increment {
         read_up_to(content, &mut header, header_len)?;
         let mut file = IncrementalFile::parse(&header, len, self.blocks_per_file)?;
         if !file.has_all_from(untruncated) {
-            return Err(conflict(REGROWN));
+            return Err(conflict(&Regrown.to_string()).with_source(Regrown));
         }
         let size = u64::from(file.block_count()) * PAGE_LEN as u64;
         let mut first_blocks = Vec::new();

@@ -13,10 +13,8 @@ use crate::{
     source::connection::ReplicationConnection,
 };
 use aws_lc_rs::digest::{Context, SHA256};
-use holdfast_engine::{
-    error::{AgentError, Result, to_agent_error},
-    sources::SnapshotWriter,
-};
+use holdfast_core::{Fault, Result, fault};
+use holdfast_engine::sources::SnapshotWriter;
 use holdfast_postgres::Place;
 use holdfast_repo::EntryKind;
 use holdfast_restore::TreeEntry;
@@ -37,8 +35,8 @@ pub(super) async fn upload(
 ) -> Result<()> {
     let root = writer
         .parent
-        .ok_or_else(|| AgentError::internal("an increment has no parent"))?;
-    let snapshot = open_snapshot(writer, root).map_err(to_agent_error)?;
+        .ok_or_else(|| fault::internal("an increment has no parent"))?;
+    let snapshot = open_snapshot(writer, root)?;
     let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
     let visit = move |found: TreeEntry| match line(&increment, &found).map(|line| sender.blocking_send(line))
     {
@@ -46,11 +44,11 @@ pub(super) async fn upload(
         Some(Err(_)) => ControlFlow::Break(()),
         _ => ControlFlow::Continue(()),
     };
-    let walk = async { snapshot.walk(b"", visit).await.map_err(to_agent_error) };
+    let walk = async { snapshot.walk(b"", visit).await.map_err(Fault::from) };
     tokio::select! {
         result = futures::future::try_join(walk, send(connection, parent, receiver)) => result.map(drop),
         () = writer.context.cancelled() => {
-            Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
+            Err(fault::interrupted("the job was cancelled or its lease expired"))
         }
     }
 }

@@ -7,14 +7,13 @@
 //! Source: the PostgreSQL manual, "Streaming Replication Protocol".
 
 use super::{failure, invalid_response, server_failure};
-use crate::source::{connection::ReplicationConnection, session::kind_of};
-use bytes::{Buf as _, Bytes};
-use holdfast_core::ErrorKind;
-use holdfast_engine::{
-    cancel::cancelled,
+use crate::{
     config::ServerSettings,
-    error::{AgentError, Result},
+    source::{connection::ReplicationConnection, session::kind_of},
 };
+use bytes::{Buf as _, Bytes};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
+use holdfast_engine::cancel::cancelled;
 use holdfast_postgres::{Lsn, PgVersion, ServerMessage, TimelineId, quote};
 use std::{
     io::{self, Read},
@@ -87,7 +86,7 @@ pub(super) struct BaseBackup {
     pending: Option<Event>,
     warnings: Vec<String>,
     /// The error behind a failed read.
-    failure: Option<AgentError>,
+    failure: Option<Fault>,
 }
 
 /// The server's report on a complete backup.
@@ -173,7 +172,7 @@ impl BaseBackup {
     }
 
     /// Returns the cause of a failed read, which an `io::Error` carries only as text.
-    pub fn take_failure(&mut self) -> Option<AgentError> {
+    pub fn take_failure(&mut self) -> Option<Fault> {
         self.failure.take()
     }
 
@@ -207,7 +206,7 @@ impl BaseBackup {
                 biased;
                 message = self.connection.receive() => message.map_err(server_failure),
                 () = cancelled(&self.cancel) => {
-                    Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
+                    Err(fault::interrupted("the job was cancelled or its lease expired"))
                 }
                 () = tokio::time::sleep(self.timeout) => Err(failure(ErrorKind::Timeout, "it stopped sending data")),
             }
@@ -283,7 +282,7 @@ fn parse_column<T: FromStr>(row: &[Option<String>], index: usize) -> Result<T> {
     value.ok_or_else(|| invalid_response("a column is missing or malformed"))
 }
 
-fn unexpected(event: Event, expected: &str) -> AgentError {
+fn unexpected(event: Event, expected: &str) -> Fault {
     match event {
         Event::Error { code, text } => failure(
             kind_of(&SqlState::from_code(&code)),

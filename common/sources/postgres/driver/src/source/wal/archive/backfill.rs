@@ -5,8 +5,8 @@
 
 use super::Archive;
 use crate::source::wal::cluster_files::ClusterFiles;
-use holdfast_core::{HasKind as _, limits::JOURNAL_NAMES_ASKED};
-use holdfast_engine::{blocking::blocking, error::Result};
+use holdfast_core::{HasKind as _, Result, limits::JOURNAL_NAMES_ASKED};
+use holdfast_engine::blocking::blocking;
 use holdfast_net::{
     client::{ConnectOptions, connect},
     retry::Backoff,
@@ -22,9 +22,9 @@ impl Archive {
     pub(super) async fn backfill(self: Arc<Self>, data_dir_and_uid: (PathBuf, u32), timeline: TimelineId) {
         let mut backoff = Backoff::within(TIMEOUT);
         while let Err(error) = self.backfill_once(data_dir_and_uid.clone(), timeline).await {
-            if !error.kind().is_transient() || !backoff.pause().await {
+            if !error.kind.is_transient() || !backoff.pause().await {
                 tracing::warn!(%error, source = %self.source, "cannot archive WAL from before the promotion");
-                if error.kind().is_transient() {
+                if error.kind.is_transient() {
                     // Make the next push start the backfill again.
                     *self.history_timeline.lock() = None;
                 }
@@ -61,7 +61,7 @@ impl Archive {
                     Ok(()) => {
                         tracing::info!(source = %self.source, file = %name, "archived WAL from before the promotion")
                     }
-                    Err(error) if error.kind().is_transient() => return Err(error),
+                    Err(error) if error.kind.is_transient() => return Err(error),
                     // The segment has been recycled in the meantime.
                     Err(error) => {
                         tracing::info!(%error, source = %self.source, file = %name, "skipping WAL from before the promotion")

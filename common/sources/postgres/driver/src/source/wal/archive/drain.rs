@@ -15,10 +15,9 @@ use crate::source::wal::{
     spooled_file::{SpooledFile, is_damage},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     journal::{PageSession, Session, is_session_ended},
     remote::{GrpcRemote, Remote as _},
 };
@@ -82,10 +81,10 @@ struct PendingFile {
 /// The reason why an upload stopped.
 enum DrainError {
     /// The file at this index could not be read.
-    Unreadable(usize, AgentError),
+    Unreadable(usize, Fault),
     /// The first file must wait, because a follower may still be streaming its segment.
     StillStreaming,
-    Failed(AgentError),
+    Failed(Fault),
 }
 
 type DrainResult<T> = std::result::Result<T, DrainError>;
@@ -118,7 +117,7 @@ impl Archive {
                     yield_to_burst(spooling, &mut changes).await;
                 }
                 Err(error) => {
-                    if error.kind().is_transient() {
+                    if error.kind.is_transient() {
                         spooling.is_reachable.store(false, Ordering::Relaxed);
                     }
                     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
@@ -130,7 +129,7 @@ impl Archive {
                         last_logged = Some(Instant::now());
                     }
                     *spooling.last_error.lock() = Some(error.to_string());
-                    if error.kind() == ErrorKind::Denied {
+                    if error.kind == ErrorKind::Denied {
                         spooling.is_refused.store(true, Ordering::Relaxed);
                     }
                     tokio::select! {
@@ -229,7 +228,7 @@ impl Archive {
         let remote = Arc::new(self.journal.remote(session));
         let (files, indexes) = (Arc::clone(batch), upload_indexes.clone());
         let uploaded = tokio::task::spawn_blocking(move || upload(&files, &indexes, &remote)).await;
-        uploaded.map_err(|error| DrainError::Failed(AgentError::Internal(error.to_string())))??;
+        uploaded.map_err(|error| DrainError::Failed(fault::internal(error)))??;
         let mut sealed = Vec::with_capacity(upload_indexes.len());
         for index in &upload_indexes {
             let file = batch[*index].spooled.sealed();
@@ -243,8 +242,8 @@ impl Archive {
             .map_err(DrainError::Failed)?;
         tracing::debug!(target: "holdfast::phase", phase = "drain-kept");
         if response.outcomes.len() != upload_indexes.len() {
-            let message = "the controllers returned results for the wrong number of files".into();
-            return Err(DrainError::Failed(AgentError::Internal(message)));
+            let message = "the controllers returned results for the wrong number of files";
+            return Err(DrainError::Failed(fault::internal(message)));
         }
         for (index, outcome) in upload_indexes.iter().zip(&response.outcomes) {
             // "kept" means stored now, and "there" already archived with the same content. Otherwise the content
@@ -328,10 +327,10 @@ impl Archive {
         let unreadable = |error| DrainError::Unreadable(index, error);
         let Some(local_file) = self.fetch_spooled(&file.name).await.map_err(unreadable)? else {
             let message = format!("{} is missing from the spool", file.name);
-            return Err(unreadable(AgentError::fault(ErrorKind::NotFound, message)));
+            return Err(unreadable(Fault::new(ErrorKind::NotFound, message)));
         };
         let server_files = match self.server_files(spooling).await {
-            Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
+            Err(error) if error.kind == ErrorKind::Io => return Err(DrainError::Failed(error)),
             opened => opened.ok(),
         };
         self.check_stream(session, server_files, segment, local_file)
@@ -351,7 +350,7 @@ impl Archive {
     ) -> DrainResult<bool> {
         let server_files = match self.server_files(spooling).await {
             Ok(server_files) => server_files,
-            Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
+            Err(error) if error.kind == ErrorKind::Io => return Err(DrainError::Failed(error)),
             // Without the server's files, the point at which the timeline ended is unknown.
             Err(_) => return Ok(false),
         };
@@ -412,7 +411,7 @@ impl Archive {
         };
         let (files, copy) = match found {
             Ok(found) => found,
-            Err(error) if error.kind() == ErrorKind::Io => return Err(error),
+            Err(error) if error.kind == ErrorKind::Io => return Err(error),
             Err(error) => {
                 tracing::error!(
                     %error, source = %self.source, file = name, dir = %spooling.spool.dir().display(),
@@ -429,7 +428,7 @@ impl Archive {
                 tracing::warn!(source = %self.source, file = name, "spooled WAL was damaged; archived the server's copy instead");
                 spooling.spool.remove(name, entry.generation)
             }
-            Err(error) if error.kind() == ErrorKind::Conflict => {
+            Err(error) if error.kind == ErrorKind::Conflict => {
                 tracing::error!(%error, source = %self.source, file = name, "spooled WAL was set aside");
                 spooling.spool.set_aside(name, entry.generation)
             }
@@ -446,9 +445,7 @@ impl Archive {
         let last_seen = self.data_dir_and_uid.lock().clone();
         let (data_dir, uid) = last_seen
             .or_else(|| spooling.record.data_dir_and_owner())
-            .ok_or_else(|| {
-                AgentError::Invalid("the location of the server's files is no longer known".into())
-            })?;
+            .ok_or_else(|| fault::invalid("the location of the server's files is no longer known"))?;
         let allow = self.allow();
         blocking(move || ClusterFiles::open(&data_dir, uid, &allow).map(Arc::new)).await
     }
@@ -484,7 +481,7 @@ fn open_readable(spool: &Spool, files: Vec<(String, SpoolEntry)>) -> Result<Vec<
 }
 
 /// Records a read error. A damaged file is marked as such. Any other error is returned, so that the file is retried.
-fn record_read_error(spool: &Spool, name: &str, entry: &SpoolEntry, error: AgentError) -> Result<()> {
+fn record_read_error(spool: &Spool, name: &str, entry: &SpoolEntry, error: Fault) -> Result<()> {
     if is_damage(&error) {
         tracing::error!(%error, file = name, dir = %spool.dir().display(), "spooled WAL is damaged");
         spool.mark_damaged(name, entry.generation);
@@ -526,7 +523,7 @@ fn upload_pack(spooled: &SpooledFile, index: usize, pack: usize, remote: &GrpcRe
     let unreadable = |error| DrainError::Unreadable(index, error);
     let (id, bytes) = spooled.pack(pack).map_err(unreadable)?;
     match remote.upload(id, Bytes::from(bytes)) {
-        Err(error) if error.kind() == ErrorKind::Conflict => {
+        Err(error) if error.kind == ErrorKind::Conflict => {
             // The pack was uploaded before, but no page referenced it in time and garbage collection deleted it. Its ID
             // can never be reused, so the data is packed again under a new ID.
             tracing::info!(%error, "uploading a spooled pack again");
@@ -547,15 +544,13 @@ async fn server_copy(
     let parsed = WalFile::parse(name, files.segment_size)?;
     let open = async || -> Result<Candidate> {
         let opened = open_candidates(Arc::clone(files), vec![parsed]).await?.pop();
-        opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
+        opened.ok_or_else(|| fault::internal("a file is missing from the batch"))?
     };
     if let Some(content) = entry.content {
         let (candidate, sealing) = (open().await?, sealing.clone());
         let server_content = blocking(move || sealing.content_hash(&candidate)).await?;
         if server_content != content {
-            return Err(AgentError::Invalid(
-                "the server's copy has different content".into(),
-            ));
+            return Err(fault::invalid("the server's copy has different content"));
         }
     }
     open().await

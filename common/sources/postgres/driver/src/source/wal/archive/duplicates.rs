@@ -12,12 +12,8 @@ use crate::source::wal::{
     spooled_file::is_damage,
     timeline_end,
 };
-use holdfast_core::limits::JOURNAL_DIVERGENT_LISTED;
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-    journal::Session,
-};
+use holdfast_core::{Result, fault, limits::JOURNAL_DIVERGENT_LISTED};
+use holdfast_engine::{blocking::blocking, journal::Session};
 use holdfast_postgres::WalFile;
 use holdfast_proto::v1::JournalFile;
 use std::{collections::HashMap, fs::File, sync::Arc};
@@ -66,7 +62,7 @@ impl Archive {
             return Ok(false);
         }
         let local_file = pushed.file.try_clone();
-        let local_file = local_file.map_err(AgentError::io("open", pushed.name.to_string().as_ref()))?;
+        let local_file = local_file.map_err(fault::io_at("open", pushed.name.to_string().as_ref()))?;
         if self
             .matches_to_timeline_end(session, files, archived, pushed.name, local_file)
             .await?
@@ -97,7 +93,7 @@ impl Archive {
         let end = blocking(move || {
             let switch_points = files.switch_points_in(segment)?;
             timeline_end::find(&shared_file, segment, &switch_points)
-                .map_err(AgentError::io("read", name.to_string().as_ref()))
+                .map_err(fault::io_at("read", name.to_string().as_ref()))
         });
         let Some(end) = end.await? else {
             return Ok(false);
@@ -115,7 +111,7 @@ impl Archive {
         }
         let is_equal = blocking(move || {
             timeline_end::are_equal(&local_file, &downloaded, segment, end)
-                .map_err(AgentError::io("read", &path))
+                .map_err(fault::io_at("read", &path))
         })
         .await?;
         if is_equal {

@@ -4,20 +4,22 @@
 //! *ready*. The agent also *probes* the server by querying its state, so it is monitored even if it pushes nothing.
 
 use super::Archive;
-use crate::source::{
-    Probe,
-    wal::{
-        backlog::WalBacklog,
-        cluster_files::{ClusterFiles, Postmaster, ReadySummary},
-        spool::SpoolUsage,
+use crate::{
+    config::{ClusterConfig, archiving_section},
+    source::{
+        Probe,
+        wal::{
+            backlog::WalBacklog,
+            cluster_files::{ClusterFiles, Postmaster, ReadySummary},
+            spool::SpoolUsage,
+        },
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{
-    blocking::blocking,
-    config::postgres::{ClusterConfig, archiving_section},
-    error::{AgentError, Result},
+use holdfast_core::{
+    ErrorKind, Fault, HasKind as _, Result,
+    fault::{self, Origin},
 };
+use holdfast_engine::blocking::blocking;
 use holdfast_postgres::{SystemId, TimelineHistory, WalFile};
 use holdfast_proto::v1::{PrimaryState, Queue};
 use std::{sync::Arc, time::Duration};
@@ -82,7 +84,7 @@ impl Archive {
                 configured.data_directory.display(),
                 pushed_data_dir.display()
             );
-            return Err(AgentError::server(ErrorKind::Conflict, "archive WAL", message));
+            return Err(fault::server(ErrorKind::Conflict, "archive WAL", message));
         }
         self.monitor.lock().admitted_cluster = Some(pushed_id);
         Ok(())
@@ -126,7 +128,7 @@ impl Archive {
     }
 
     /// Records the outcome of a push.
-    pub(super) fn record_push(&self, error: Option<&AgentError>) {
+    pub(super) fn record_push(&self, error: Option<&Fault>) {
         self.monitor.lock().last_error = error.map(ToString::to_string);
     }
 
@@ -218,14 +220,14 @@ impl Archive {
             ClusterFiles::open(&data_dir, 0, &self.allow()).map(|files| files.ready_summary())
         });
         self.monitor.lock().not_allowed = match &ready {
-            Some(Err(error @ AgentError::NotAllowed(_))) => {
+            Some(Err(error)) if error.kind == ErrorKind::Denied && error.origin == Origin::Local => {
                 Some(format!("its WAL cannot be archived: {error}"))
             }
             _ => None,
         };
         match ready {
             Some(Ok(ready)) => self.monitor.lock().ready = ready,
-            Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
+            Some(Err(error)) if error.kind != ErrorKind::NotFound => {
                 tracing::debug!(%error, source = %self.source, "cannot inspect the server");
             }
             _ => self.monitor.lock().ready = ReadySummary::default(),

@@ -13,11 +13,8 @@ use crate::source::wal::{
     spool::{SpoolEntry, SpoolUsage},
     spooled_file::is_damage,
 };
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_NAMES_ASKED};
-use holdfast_engine::{
-    blocking::blocking,
-    error::{AgentError, Result},
-};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault, limits::JOURNAL_NAMES_ASKED};
+use holdfast_engine::blocking::blocking;
 use holdfast_net::{
     client::{ConnectOptions, Connection, connect},
     retry::Backoff,
@@ -101,7 +98,7 @@ pub(super) enum Route {
 enum Attempt {
     Routed(Route),
     /// The spool cannot accept the file at the moment.
-    Full(AgentError),
+    Full(Fault),
 }
 
 /// Copies the files of one server into an archive's spool.
@@ -182,7 +179,7 @@ impl Archive {
                 let message = format!(
                     "{full_error}, and the controllers are not accepting WAL{reason}; the server will retry"
                 );
-                return Err(AgentError::server(ErrorKind::Unavailable, "archive WAL", message));
+                return Err(fault::server(ErrorKind::Unavailable, "archive WAL", message));
             }
         }
     }
@@ -241,7 +238,7 @@ impl Archive {
         match blocking(move || spool.copy_out(&name, number)).await {
             Ok(file) => Ok(Some(file)),
             // The file has just been uploaded and removed.
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -290,7 +287,7 @@ impl SpoolWriter<'_> {
         }
         if spooling.is_refused.load(Ordering::Relaxed) {
             let reason = spooling.last_error.lock().clone().unwrap_or_default();
-            return Err(AgentError::NotAllowed(format!(
+            return Err(fault::denied(format!(
                 "the controllers are not accepting the spooled WAL: {reason}"
             )));
         }
@@ -305,7 +302,7 @@ impl SpoolWriter<'_> {
             });
         }
         if let Err(error) = self.ensure_registered().await {
-            if error.kind() == ErrorKind::Conflict || !spooling.spool.is_drained() {
+            if error.kind == ErrorKind::Conflict || !spooling.spool.is_drained() {
                 return Err(error);
             }
             tracing::info!(%error, source = %archive.source, "the spool cannot be used yet");
@@ -371,7 +368,7 @@ impl SpoolWriter<'_> {
                 "WAL of a cluster other than {system_id} is waiting in {}; a new cluster needs its own source",
                 spool.dir().display()
             );
-            return Err(AgentError::server(ErrorKind::Conflict, "spool WAL", message));
+            return Err(fault::server(ErrorKind::Conflict, "spool WAL", message));
         }
         record
             .register(system_id, self.files.data_dir_and_uid.clone())
@@ -395,7 +392,7 @@ impl SpoolWriter<'_> {
         .await?;
         match failure {
             None => Ok(Attempt::Routed(Route::Spool)),
-            Some(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
+            Some(error) if matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Io) => {
                 tracing::info!(%error, source = %self.archive.source, "cannot spool WAL at the moment");
                 Ok(Attempt::Full(error))
             }
@@ -423,7 +420,7 @@ impl SpoolWriter<'_> {
                 None => connect(&archive.state.addresses, &archive.tls, &ConnectOptions::default()).await?,
             };
             let archived = archive.journal.find_files(&connection, names).await?;
-            Ok::<_, AgentError>((connection, archived))
+            Ok::<_, Fault>((connection, archived))
         };
         match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
             Ok(Ok((connection, archived))) => {
@@ -499,6 +496,6 @@ impl SpoolWriter<'_> {
     }
 }
 
-fn unavailable(reason: &str) -> AgentError {
-    AgentError::server(ErrorKind::Unavailable, "spool WAL", reason)
+fn unavailable(reason: &str) -> Fault {
+    fault::server(ErrorKind::Unavailable, "spool WAL", reason)
 }

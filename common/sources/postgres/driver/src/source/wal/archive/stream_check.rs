@@ -5,16 +5,13 @@
 //! the bytes that it streamed.
 
 use super::{Archive, StreamLookup};
-use crate::source::wal::{
-    cluster_files::ClusterFiles,
-    spooled_file::is_damage,
-    streamed::{Streams, to_agent_error},
-    timeline_end,
+use crate::{
+    restore::WalJournal as _,
+    source::wal::{cluster_files::ClusterFiles, spooled_file::is_damage, streamed::Streams, timeline_end},
 };
-use holdfast_core::{ErrorKind, StreamId, StreamPosition};
+use holdfast_core::{ErrorKind, Fault, Result, StreamId, StreamPosition, fault};
 use holdfast_engine::{
     blocking::blocking,
-    error::{AgentError, Result},
     journal::{Session, within},
 };
 use holdfast_postgres::{Lsn, Segment};
@@ -97,7 +94,7 @@ impl Archive {
         let timeline_end_lsn = blocking(move || {
             let Some(files) = files else { return Ok(None) };
             timeline_end::find(&local_file, segment, &files.switch_points_in(segment)?)
-                .map_err(AgentError::io("read", segment.to_string().as_ref()))
+                .map_err(fault::io_at("read", segment.to_string().as_ref()))
         })
         .await?;
         // A difference at or after the end of the segment's timeline is harmless, because those bytes are leftover
@@ -126,7 +123,7 @@ impl Archive {
             Verdict::Wait
         } else {
             let local_file = local_file.try_clone();
-            let local_file = local_file.map_err(AgentError::io("open", segment.to_string().as_ref()))?;
+            let local_file = local_file.map_err(fault::io_at("open", segment.to_string().as_ref()))?;
             self.check_stream(session, Some(Arc::clone(files)), segment, local_file)
                 .await?
         };
@@ -139,7 +136,7 @@ impl Archive {
             ),
             Verdict::Differs => (ErrorKind::Conflict, self.mismatch_message(segment)),
         };
-        Err(AgentError::server(kind, "archive WAL", message))
+        Err(fault::server(kind, "archive WAL", message))
     }
 
     fn mismatch_message(&self, segment: Segment) -> String {
@@ -179,7 +176,7 @@ async fn first_difference(
             .read(StreamPosition { stream, offset })
             .until_offset(until);
         loop {
-            let batch = match records.next().await.map_err(to_agent_error) {
+            let batch = match records.next().await.map_err(Fault::from) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
                 // Damaged stream data is no reason to refuse the segment. No restore can replay past the damage, and
@@ -193,7 +190,7 @@ async fn first_difference(
             let local_file = Arc::clone(local_file);
             let comparison = blocking(move || {
                 difference_in(&batch, segment, &local_file)
-                    .map_err(AgentError::io("read", segment.to_string().as_ref()))
+                    .map_err(fault::io_at("read", segment.to_string().as_ref()))
             });
             if let Some(lsn) = comparison.await? {
                 return Ok(Some(lsn));

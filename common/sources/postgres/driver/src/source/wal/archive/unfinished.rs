@@ -6,7 +6,8 @@
 
 use super::Archive;
 use crate::source::wal::{cluster_files::ClusterFiles, streamed::Streams};
-use holdfast_engine::{blocking::blocking, error::Result};
+use holdfast_core::Result;
+use holdfast_engine::blocking::blocking;
 use holdfast_net::client::{ConnectOptions, connect};
 use holdfast_postgres::WalFile;
 use std::sync::Arc;

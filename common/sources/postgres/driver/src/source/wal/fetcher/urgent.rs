@@ -5,11 +5,8 @@
 //! requests fail almost at once.
 
 use super::{FetchOutcome, Fetcher, PREFETCH_LIFETIME, WalFetchRequest};
-use holdfast_core::SourceRef;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    journal::within,
-};
+use holdfast_core::{Result, SourceRef, fault};
+use holdfast_engine::journal::within;
 use parking_lot::Mutex;
 use std::{fs::File, io, sync::Arc, time::Duration};
 use tokio::{
@@ -90,7 +87,7 @@ impl Fetcher {
     async fn wait_or_park(&self, mut task: Task, answer_timeout: Duration) -> Result<Result<FetchOutcome>> {
         loop {
             if let Ok(joined) = timeout(POLL_INTERVAL, &mut task.handle).await {
-                return joined.map_err(AgentError::internal);
+                return joined.map_err(fault::internal);
             }
             let mut urgent = self.inner.urgent.lock();
             let is_stalled =
@@ -99,9 +96,7 @@ impl Fetcher {
                 task.requested_at = Instant::now();
                 urgent.parked.push(task);
                 urgent.parked.truncate(PARKED_MAX);
-                return Err(AgentError::timeout(
-                    "the controllers are not delivering WAL in time",
-                ));
+                return Err(fault::timeout("the controllers are not delivering WAL in time"));
             }
         }
     }

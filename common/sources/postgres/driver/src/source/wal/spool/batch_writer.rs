@@ -3,10 +3,8 @@
 
 use super::{Spool, UNFINISHED_SUFFIX, spooled_file, spooled_size_max, sync};
 use crate::source::wal::{cluster_files::Candidate, spool::SpoolEntry, spooled_file::SpoolMetadata};
-use holdfast_engine::{
-    error::{AgentError, Result},
-    journal::Sealing,
-};
+use holdfast_core::{Fault, Result, fault};
+use holdfast_engine::journal::Sealing;
 use parking_lot::Mutex;
 use std::{fs, path::PathBuf, sync::atomic::Ordering};
 
@@ -40,7 +38,7 @@ struct BatchState {
     /// The space reserved for files that are not yet renamed.
     reserved_bytes: u64,
     /// The index and error of the first file that failed. No further file is started.
-    first_failure: Option<(usize, AgentError)>,
+    first_failure: Option<(usize, Fault)>,
 }
 
 impl Spool {
@@ -53,7 +51,7 @@ impl Spool {
         files: &[Candidate],
         system_id: u64,
         should_stop: &(dyn Fn() -> bool + Sync),
-    ) -> (usize, Option<AgentError>) {
+    ) -> (usize, Option<Fault>) {
         // `writers` is the number of files written at once, and `workers` the number of threads that encrypt each of
         // them. A single file gets all workers. With several files, each gets one, and an extra writer covers the time
         // spent waiting for the disk.
@@ -129,7 +127,7 @@ impl BatchWriter<'_> {
             .join(format!("{}.{number}{UNFINISHED_SUFFIX}", candidate.name));
         let written = spooled_file::write(&self.sealing, candidate, self.system_id, &temp_path);
         let metadata = self.spool.disable_on_sync_error(written)?;
-        let stat = fs::metadata(&temp_path).map_err(AgentError::io("inspect", &temp_path))?;
+        let stat = fs::metadata(&temp_path).map_err(fault::io_at("inspect", &temp_path))?;
         Ok(WrittenFile {
             metadata,
             disk_len: stat.len(),
@@ -137,7 +135,7 @@ impl BatchWriter<'_> {
         })
     }
 
-    fn fail(&self, index: usize, error: AgentError) {
+    fn fail(&self, index: usize, error: Fault) {
         let mut state = self.state.lock();
         if state
             .first_failure
@@ -198,7 +196,7 @@ impl Spool {
             for written in ready {
                 let path = self.dir.join(&written.metadata.name);
                 rustix::fs::rename(&written.temp_path, &path)
-                    .map_err(AgentError::io("rename", &written.temp_path))?;
+                    .map_err(fault::io_at("rename", &written.temp_path))?;
             }
             self.disable_on_sync_error(sync(&self.dir))?;
             for (candidate, written) in files.iter().zip(ready) {

@@ -317,7 +317,7 @@ fn batch_respects_the_limit_and_the_stop_request() {
 fn failed_sync_disables_the_spool() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
-    let failed = AgentError::io("sync", spool.dir())(std::io::Error::other("the disk is gone"));
+    let failed = fault::io_at("sync", spool.dir())(std::io::Error::other("the disk is gone"));
     assert!(spool.disable_on_sync_error::<()>(Err(failed)).is_err());
     let (added, refused) = spool.put_all(
         &fixture.sealing,

@@ -5,6 +5,7 @@
 //! the backup began.
 
 use super::RelationPages;
+use holdfast_engine::selection::paged::ChecksumResult;
 use holdfast_postgres::{BadPage, Lsn, PAGE_LEN, PageCheck, PageFault, page_lsn};
 use parking_lot::Mutex;
 use std::{os::fd::OwnedFd, thread::park_timeout, time::Duration};
@@ -42,15 +43,6 @@ impl DamagedPage {
     pub fn problem(&self) -> String {
         format!("block {} is damaged: {}", self.block, self.fault)
     }
-}
-
-/// The result of verifying the page checksums of one file.
-#[derive(Debug, Default)]
-pub struct ChecksumResult {
-    /// One message for each damaged page.
-    pub problems: Vec<String>,
-    /// Whether any page failed its checksum on the first read. The next backup must then read the file again.
-    pub is_torn: bool,
 }
 
 /// Collects the damaged pages that one backup finds.
@@ -137,7 +129,7 @@ impl PageWatch {
 impl RelationPages<'_> {
     /// Verifies the pages in `bytes`, which were read at `offset`. Bad pages are read again, and `bytes` then holds
     /// their latest content. A partial page at the end of the file is skipped.
-    pub fn check(
+    pub(super) fn verify(
         &self,
         fd: &OwnedFd,
         offset: u64,
@@ -193,7 +185,7 @@ impl RelationPages<'_> {
     ///
     /// A server verifies no page that is marked as unused, so it cannot confirm that such a page has lost its header. The
     /// page is recorded with an impossible LSN instead, which makes it damaged in any case.
-    pub(crate) fn check_once(&self, offset: u64, bytes: &[u8]) {
+    pub(super) fn verify_once(&self, offset: u64, bytes: &[u8]) {
         let pages = &bytes[..bytes.len() / PAGE_LEN * PAGE_LEN];
         if let (Some(watch), Some(first_block)) = (self.watch, self.block_at(offset))
             && let Ok(bad) = watch.check.bad_pages(pages, first_block)
@@ -291,7 +283,7 @@ mod tests {
         // Half of the page was already overwritten when it was read.
         bytes[PAGE_LEN..PAGE_LEN + 4096].copy_from_slice(&after[..4096]);
         let mut result = ChecksumResult::default();
-        pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
+        pages(&watch).verify(&fd, 0, &mut bytes, &mut result).unwrap();
         assert!(result.is_torn && result.problems.is_empty());
         assert_eq!(bytes[PAGE_LEN..], after);
         assert_eq!(watch.damaged().1, 0);
@@ -310,7 +302,7 @@ mod tests {
         let (_file, fd) = file(&bad);
         let mut result = ChecksumResult::default();
         let mut bytes = bad.as_flattened().to_vec();
-        pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
+        pages(&watch).verify(&fd, 0, &mut bytes, &mut result).unwrap();
         assert_eq!(result.problems.len(), 1);
         assert!(
             result.problems[0].starts_with("block 131072 is damaged: "),
@@ -335,13 +327,15 @@ mod tests {
         file.set_len(0).unwrap();
         let mut result = ChecksumResult::default();
         pages(&watch)
-            .check(&fd, 1 << 20, &mut bytes, &mut result)
+            .verify(&fd, 1 << 20, &mut bytes, &mut result)
             .unwrap();
         assert_eq!((result.problems.len(), watch.damaged().1), (0, 0));
         // A page's block number is derived from its offset.
         file.write_all_at(&page(131_072 + 128, 100, 1), 1 << 20).unwrap();
         let (mut good, mut result) = (page(131_072 + 128, 100, 1), ChecksumResult::default());
-        pages(&watch).check(&fd, 1 << 20, &mut good, &mut result).unwrap();
+        pages(&watch)
+            .verify(&fd, 1 << 20, &mut good, &mut result)
+            .unwrap();
         assert!(!result.is_torn);
     }
 
@@ -354,7 +348,7 @@ mod tests {
         let (_file, fd) = file(&bad);
         let mut result = ChecksumResult::default();
         let mut bytes = bad.as_flattened().to_vec();
-        pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
+        pages(&watch).verify(&fd, 0, &mut bytes, &mut result).unwrap();
         let (listed, count) = watch.damaged();
         assert_eq!(
             (result.problems.len(), listed.len(), count),

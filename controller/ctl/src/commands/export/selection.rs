@@ -1,7 +1,8 @@
 //! Chooses the journal pages that an export includes.
 
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis};
-use holdfast_postgres::{Lsn, SegmentSize, WalFile};
+use holdfast_job::wal::Lsn;
+use holdfast_postgres::{SegmentSize, WalFile};
 use std::collections::BTreeSet;
 
 /// The point in a journal at which the replay after a snapshot starts.

@@ -1,13 +1,44 @@
 //! What the user asks an undo to do, and its report. These are also the JSON of the call `RunUndo`.
 
-use crate::events::EventId;
+mod outcome;
+
+pub use outcome::{EXAMPLES_MAX, Item, Outcome};
+
+use crate::event::EventId;
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, exact_time, shell};
-use holdfast_dump::undo::Outcome;
-pub use holdfast_postgres::Operation;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of IDs and names in an order.
 const ENTRIES_MAX: usize = 200;
+
+/// What a transaction did to a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Operation {
+    /// It deleted rows.
+    Delete,
+    /// It updated rows.
+    Update,
+    /// It inserted rows.
+    Insert,
+    /// It truncated the table.
+    Truncate,
+    /// It created, altered or dropped the table.
+    SchemaChange,
+}
+
+impl Operation {
+    /// The name in options and messages.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Delete => "delete",
+            Self::Update => "update",
+            Self::Insert => "insert",
+            Self::Truncate => "truncate",
+            Self::SchemaChange => "schema-change",
+        }
+    }
+}
 
 /// One end of a range of transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

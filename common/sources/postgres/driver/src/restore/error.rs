@@ -7,7 +7,9 @@ pub mod space_shortfall;
 
 use failure_log::redacted_fatal_message;
 use holdfast_core::{ErrorKind, HasKind};
-use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
+use holdfast_job::wal::Lsn;
+use holdfast_postgres::{PgError, SystemId, TimelineId, WalBreak};
+use holdfast_restore::RestoreError;
 use space_shortfall::SpaceShortfall;
 use std::path::PathBuf;
 
@@ -492,6 +494,12 @@ impl PostgresError {
             }
             Self::Mapping(_) | Self::Busy { .. } | Self::NotTheirs { .. } => return None,
         })
+    }
+}
+
+impl From<PostgresError> for RestoreError {
+    fn from(error: PostgresError) -> Self {
+        Self::Fault(error.into())
     }
 }
 

@@ -1,7 +1,8 @@
 //! Distinct types for WAL positions, timelines and system identifiers, so that they cannot be confused.
 
+use holdfast_core::{ErrorKind, HasKind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-use std::{fmt, num::NonZeroU32};
+use std::{fmt, num::NonZeroU32, str::FromStr};
 
 /// A WAL position: the byte offset since the cluster was created. Formatted as `X/X`, two 32-bit halves in hexadecimal.
 ///
@@ -83,6 +84,78 @@ impl TimelineId {
 impl fmt::Display for TimelineId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// The position of a record, and a part of its checksum. The checksum distinguishes it from the record at the same
+/// position in another cluster, and reveals a mistyped position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Mark {
+    /// The start of the record.
+    pub lsn: Lsn,
+    /// The low bits of its CRC.
+    pub check: u16,
+}
+
+impl FromStr for Lsn {
+    type Err = InvalidText;
+
+    fn from_str(text: &str) -> Result<Self, InvalidText> {
+        let half = |digits: &str| {
+            let is_hex = digits.len() <= 8 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+            u64::from_str_radix(digits, 16).ok().filter(|_| is_hex)
+        };
+        let halves = text.split_once('/');
+        halves
+            .and_then(|(high, low)| Some(Self((half(high)? << 32) | half(low)?)))
+            .ok_or_else(|| invalid_text("a WAL position", text, "use the form 16/B374D848"))
+    }
+}
+
+impl FromStr for SystemId {
+    type Err = InvalidText;
+
+    fn from_str(text: &str) -> Result<Self, InvalidText> {
+        let id = decimal(text).map(Self);
+        id.ok_or_else(|| invalid_text("a system identifier", text, "use decimal digits"))
+    }
+}
+
+impl FromStr for TimelineId {
+    type Err = InvalidText;
+
+    fn from_str(text: &str) -> Result<Self, InvalidText> {
+        let id = decimal(text).and_then(Self::new);
+        id.ok_or_else(|| invalid_text("a timeline", text, "use a decimal number of at least 1"))
+    }
+}
+
+/// Parses a number as PostgreSQL writes it, without a sign or leading zeros.
+fn decimal<T: FromStr + ToString>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|number: &T| number.to_string() == text)
+}
+
+/// Text that is not a valid position or ID.
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is not {what}: {advice}")]
+pub struct InvalidText {
+    pub what: &'static str,
+    pub text: String,
+    pub advice: &'static str,
+}
+
+impl HasKind for InvalidText {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Invalid
+    }
+}
+
+fn invalid_text(what: &'static str, text: &str, advice: &'static str) -> InvalidText {
+    const QUOTED_MAX: usize = 80;
+    InvalidText {
+        what,
+        text: text.chars().take(QUOTED_MAX).collect(),
+        advice,
     }
 }
 

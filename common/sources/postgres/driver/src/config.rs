@@ -3,20 +3,26 @@
 //!
 //! A section is *assigned* to a source if its `source` setting names that source.
 
-use crate::{
-    config::{Config, ServerFiles, ServerSettings, drop_in},
-    error::{AgentError, Result},
-    state::State,
-};
-use holdfast_core::{Name, Size, SourceRef, text};
+mod server_settings;
+mod standby;
+
+pub use server_settings::{ServerFiles, ServerSettings};
+pub use standby::{STANDBYS, StandbyConfig, standby};
+
+use holdfast_core::{Fault, Name, Result, Size, SourceRef, fault, text};
 use holdfast_dump::{
     Tls,
     connection::{ConnectionSettings, DEFAULT_ROLE_AND_DATABASE, DEFAULT_SOCKET_DIR, Tunnel},
+};
+use holdfast_engine::{
+    config::{Config, Table, drop_in},
+    state::State,
 };
 use holdfast_net::{client::database_tls, durable};
 use holdfast_proto::v1::PostgresSpec;
 use serde::Deserialize;
 use std::{
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -24,6 +30,9 @@ use tokio_postgres::config::SslMode;
 use zeroize::Zeroizing;
 
 pub use holdfast_dump::connection::is_remote;
+
+pub static CLUSTERS: Table<ClusterConfig> =
+    Table::new(holdfast_postgres_spec::KIND, ClusterConfig::check).checked_together(check_assignments);
 
 /// The default timeout for connecting to the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +77,7 @@ const SPOOL_SIZE_RANGE: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 40;
 
 impl ClusterConfig {
     /// A section for each host in `connection`.
-    pub fn hosts(&self) -> std::result::Result<Vec<Self>, String> {
+    pub fn hosts(&self) -> Result<Vec<Self>, String> {
         let connections = holdfast_dump::hosts::split(&self.connection).map_err(|error| error.to_string())?;
         Ok(Vec::from_iter(connections.into_iter().map(|connection| Self {
             connection,
@@ -86,20 +95,20 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// A description of the problem that does not repeat any value.
-    pub fn settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
+    pub fn settings(&self) -> Result<tokio_postgres::Config, String> {
         Ok(self.first_host()?.login)
     }
 
-    fn first_host(&self) -> std::result::Result<ConnectionSettings, String> {
+    fn first_host(&self) -> Result<ConnectionSettings, String> {
         let hosts = self.hosts()?;
         let mut all = hosts
             .iter()
             .map(Self::single_host)
-            .collect::<std::result::Result<Vec<_>, _>>()?;
+            .collect::<Result<Vec<_>, _>>()?;
         Ok(all.remove(0))
     }
 
-    fn single_host(&self) -> std::result::Result<ConnectionSettings, String> {
+    fn single_host(&self) -> Result<ConnectionSettings, String> {
         let has_tls_files = self.tls_ca_file.is_some() || self.tls_cert_file.is_some();
         let parsed = ConnectionSettings::parse(&self.connection, has_tls_files, Tunnel::Trusted);
         let mut parsed = parsed.map_err(|error| {
@@ -135,8 +144,14 @@ impl ClusterConfig {
         Ok(parsed)
     }
 
+    fn check(&self) -> Result<(), String> {
+        self.settings()?;
+        self.check_spool()?;
+        self.check_paths()
+    }
+
     /// Checks that all paths are absolute.
-    pub(super) fn check_paths(&self) -> std::result::Result<(), String> {
+    fn check_paths(&self) -> Result<(), String> {
         for (key, path) in [
             ("password_file", &self.password_file),
             ("data_directory", &self.data_directory),
@@ -152,7 +167,7 @@ impl ClusterConfig {
     }
 
     /// Validates the spool size.
-    pub fn check_spool(&self) -> std::result::Result<(), String> {
+    pub fn check_spool(&self) -> Result<(), String> {
         match self.spool {
             Some(Size(bytes)) if !SPOOL_SIZE_RANGE.contains(&bytes) => Err(format!(
                 "spool size of {bytes} bytes: it must be 32MiB to 4TiB; omit it to disable the spool"
@@ -165,13 +180,13 @@ impl ClusterConfig {
     pub fn settings_with_password(&self) -> Result<tokio_postgres::Config> {
         let login = self.with_password()?.login;
         if is_remote(&login) || self.has_several_hosts() {
-            return Err(AgentError::Invalid("`connection` points to another host".into()));
+            return Err(fault::invalid("`connection` points to another host"));
         }
         Ok(login)
     }
 
     fn with_password(&self) -> Result<ConnectionSettings> {
-        let mut settings = self.first_host().map_err(AgentError::Invalid)?;
+        let mut settings = self.first_host().map_err(fault::invalid)?;
         if let Some(path) = &self.password_file {
             settings.login.password(read_password(path)?.as_slice());
         }
@@ -192,7 +207,7 @@ impl ClusterConfig {
         };
         Ok(ServerSettings {
             login,
-            tls: tls.map_err(AgentError::Invalid)?,
+            tls: tls.map_err(fault::invalid)?,
             files,
             repair_advice: drop_in::repair_advice("postgres", self.password_file.as_deref()),
         })
@@ -204,7 +219,7 @@ impl ClusterConfig {
         if uses_replication(spec)? {
             settings.files = ServerFiles::Inaccessible;
         } else if self.has_several_hosts() {
-            return Err(AgentError::invalid(
+            return Err(fault::invalid(
                 "`connection` in agent.toml lists several hosts, which needs `method: replication` in the source",
             ));
         }
@@ -212,12 +227,27 @@ impl ClusterConfig {
     }
 }
 
+/// Checks that no source has two sections.
+fn check_assignments(sections: &BTreeMap<Name, ClusterConfig>) -> Result<(), String> {
+    let mut assigned = BTreeSet::new();
+    for (name, section) in sections {
+        if let Some(source) = &section.source
+            && !assigned.insert(source)
+        {
+            return Err(format!(
+                "[postgres.{name}]: another section is already assigned to source {source}"
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Whether a source has `method: replication`.
 pub fn uses_replication(spec: &PostgresSpec) -> Result<bool> {
     match spec.method.as_str() {
         "" | "local" => Ok(false),
         "replication" => Ok(true),
-        other => Err(AgentError::Invalid(format!(
+        other => Err(fault::invalid(format!(
             "this agent does not support the method {other:?}; upgrade it"
         ))),
     }
@@ -247,8 +277,8 @@ pub fn section_of<'c>(
     this_agent: &Name,
     source: &SourceRef,
 ) -> Option<(&'c Name, &'c ClusterConfig)> {
-    let mut assigned = config
-        .postgres
+    let mut assigned = CLUSTERS
+        .of(config)
         .iter()
         .filter(|(_, section)| section.source.as_ref() == Some(source));
     if let Some(section) = assigned.next() {
@@ -257,12 +287,12 @@ pub fn section_of<'c>(
     if source.agent != *this_agent {
         return None;
     }
-    let mut unassigned = config
-        .postgres
+    let mut unassigned = CLUSTERS
+        .of(config)
         .iter()
         .filter(|(_, section)| section.source.is_none());
     let named = unassigned.clone().find(|(name, _)| **name == source.source);
-    if named.is_none() && config.postgres.len() == 1 {
+    if named.is_none() && CLUSTERS.of(config).len() == 1 {
         return unassigned.next();
     }
     named
@@ -284,7 +314,7 @@ pub fn archiving_section<'c>(
     let recorded_section = state
         .servers
         .get(source)
-        .and_then(|record| config.postgres.get_key_value(&record.section?));
+        .and_then(|record| CLUSTERS.of(config).get_key_value(&record.section?));
     recorded_section
         .filter(|(_, section)| section.source.is_none())
         .or(default_section)
@@ -306,7 +336,7 @@ pub fn cluster_of<'c>(
     }
     let section = section_named(config, name)?;
     match &section.source {
-        Some(other) if other != source => Err(AgentError::NotAllowed(format!(
+        Some(other) if other != source => Err(fault::denied(format!(
             "[postgres.{name}] in agent.toml on this host is assigned to source {other}, not to {source}"
         ))),
         _ => Ok(section),
@@ -314,8 +344,8 @@ pub fn cluster_of<'c>(
 }
 
 /// Returns the error for another agent's source that no section is assigned to.
-pub fn not_a_member(source: &SourceRef) -> AgentError {
-    AgentError::NotAllowed(format!(
+pub fn not_a_member(source: &SourceRef) -> Fault {
+    fault::denied(format!(
         "{source} belongs to another agent, and agent.toml on this host assigns no server to it; add this line \
          to the server's section [postgres.NAME], and reload the agent:\n\
          source = \"{source}\""
@@ -324,15 +354,15 @@ pub fn not_a_member(source: &SourceRef) -> AgentError {
 
 /// Returns the section `[postgres.NAME]`.
 pub fn section_named<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
-    let name: Name = name.parse().map_err(AgentError::invalid)?;
-    config.postgres.get(&name).ok_or_else(|| {
+    let name: Name = name.parse().map_err(fault::invalid)?;
+    CLUSTERS.of(config).get(&name).ok_or_else(|| {
         // TOML requires quotes around a key that contains a dot.
         let key = if name.as_str().contains('.') {
             format!("{:?}", name.as_str())
         } else {
             name.to_string()
         };
-        AgentError::NotAllowed(format!(
+        fault::denied(format!(
             "the PostgreSQL cluster {name} is not allowed on this host; add these lines to agent.toml, with its data directory \
              in `allow`, and reload the agent:\n[postgres.{key}]\nconnection = \"host={DEFAULT_SOCKET_DIR} user={DEFAULT_ROLE_AND_DATABASE}\""
         ))
@@ -340,7 +370,7 @@ pub fn section_named<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterCo
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use tokio_postgres::config::Host;
 
@@ -351,7 +381,7 @@ mod tests {
         }
     }
 
-    fn settings(connection: &str) -> std::result::Result<tokio_postgres::Config, String> {
+    fn settings(connection: &str) -> Result<tokio_postgres::Config, String> {
         section(connection).settings()
     }
 
@@ -405,8 +435,54 @@ mod tests {
         assert!(error.contains("prot"), "{error}");
     }
 
+    pub(crate) fn load(text: &str) -> Result<Config> {
+        static TABLES: holdfast_engine::config::Tables = &[&CLUSTERS, &STANDBYS];
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        Config::load(file.path(), TABLES)
+    }
+
     fn config(text: &str) -> Config {
-        toml::from_str(&format!("state_dir = '/x'\n{text}")).unwrap()
+        load(&format!("state_dir = '/x'\n{text}")).unwrap()
+    }
+
+    #[test]
+    fn postgres_sections_are_validated() {
+        let cluster = |lines: &str| load(&format!("state_dir = '/x'\n[postgres.main]\n{lines}"));
+        let config = cluster("connection = 'host=/tmp port=5433'\npassword_file = '/etc/p'").unwrap();
+        assert_eq!(
+            CLUSTERS.of(&config).keys().map(Name::as_str).collect::<Vec<_>>(),
+            ["main"]
+        );
+        assert!(cluster("").is_ok());
+        let spool = |lines| {
+            CLUSTERS
+                .of(&cluster(lines).unwrap())
+                .values()
+                .next()
+                .and_then(|c| c.spool)
+        };
+        assert_eq!(spool(""), None);
+        assert_eq!(spool("spool = '1GiB'"), Some(holdfast_core::Size(1 << 30)));
+        for (lines, expected) in [
+            ("conection = ''", "conection"),
+            ("connection = 'port=none'", "[postgres.main]"),
+            ("password_file = 'p'", "absolute"),
+            ("spool = '1Gb'", "is not a unit"),
+            ("spool = 'lots'", "spool"),
+            ("spool = 1000", "32MiB"),
+            ("spool = '5TiB'", "4TiB"),
+            ("spool = -1", "spool"),
+            ("source = 'main'", "AGENT/SOURCE"),
+            (
+                "source = 'db1/main'\n[postgres.other]\nsource = 'db1/main'",
+                "already",
+            ),
+        ] {
+            let error = cluster(lines).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        assert!(load("state_dir = '/x'\n[postgres.\"Main DB\"]").is_err());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The error type of all Redis code. Error messages reach the controllers, so they never contain keys, values or passwords.
 
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{ErrorKind, HasKind, fault::Origin};
+use holdfast_restore::RestoreError;
 use std::io;
 
 /// Result with [`RedisError`].
@@ -95,7 +96,17 @@ impl RedisError {
     }
 }
 
+impl From<RedisError> for RestoreError {
+    fn from(error: RedisError) -> Self {
+        Self::Fault(error.into())
+    }
+}
+
 impl HasKind for RedisError {
+    fn origin(&self) -> Origin {
+        Origin::External
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Other(kind, _) => *kind,

@@ -1,6 +1,6 @@
 //! Describes the file systems that lack the free space for a restored PostgreSQL cluster.
 
-use crate::shown;
+use holdfast_restore::shown;
 use std::{os::unix::ffi::OsStrExt as _, path::PathBuf};
 
 /// A file system without enough free space.

@@ -3,20 +3,22 @@
 pub mod increments;
 pub mod pages;
 
-use crate::selection::{
+use holdfast_engine::selection::{
     EntryAction,
-    postgres::{
-        increments::{MainFork, ReadPlan},
-        pages::PageWatch,
-    },
+    paged::{ChecksumResult, DatabaseRules, Page, PagedFile},
 };
 use holdfast_postgres::{EntryKind, Fork, Layout, PgVersion, Place, RelationFile, Treatment};
+use increments::{Audit, MainFork, ReadPlan};
+use pages::PageWatch;
 use rustix::fs::{Access, AtFlags, FileType};
 use std::{
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
     path::Path,
     sync::Arc,
 };
+
+/// PostgreSQL gives lower numbers to the relations that `initdb` creates.
+const FIRST_USER_RELATION: u32 = 16384;
 
 /// The rules for the data directory or one tablespace of a running cluster.
 #[derive(Debug)]
@@ -70,24 +72,6 @@ impl ClusterRules {
         Self { plan, ..self }
     }
 
-    /// Returns the action for the entry at `path`, which has type `kind` and is in the directory `dir`.
-    pub fn action(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> EntryAction {
-        let path = path.as_os_str().as_bytes();
-        let kind = match kind {
-            FileType::Directory => EntryKind::Directory,
-            FileType::RegularFile => EntryKind::File,
-            FileType::Symlink => EntryKind::Link,
-            _ => EntryKind::Special,
-        };
-        match self.layout.treatment(self.place, path, kind) {
-            Treatment::Keep if kind == EntryKind::File && self.is_unlogged(path, dir) => EntryAction::Leave,
-            Treatment::Keep | Treatment::Tablespace(_) => EntryAction::Take,
-            Treatment::KeepEmpty => EntryAction::Empty,
-            // `pg_control` is read separately, after all other files.
-            Treatment::Omit | Treatment::KeepLast => EntryAction::Leave,
-        }
-    }
-
     /// Whether a file belongs to an unlogged relation, which PostgreSQL recovery recreates from its `_init` fork. The
     /// fork is looked up for each file, so no list is kept in memory however many relations there are.
     fn is_unlogged(&self, path: &[u8], dir: &OwnedFd) -> bool {
@@ -101,26 +85,6 @@ impl ClusterRules {
         let init = format!("{}_init", file.relation);
         self.layout.holds_relations(self.place, directory)
             && rustix::fs::accessat(dir, init, Access::EXISTS, AtFlags::empty()).is_ok()
-    }
-
-    /// Whether `path` is a part of the cluster, so that a symbolic link there points to cluster data that was moved
-    /// elsewhere.
-    pub fn is_moved_part(&self, path: &Path) -> bool {
-        self.layout.is_moved_part(self.place, path.as_os_str().as_bytes())
-    }
-
-    /// Returns the relation file at `path`, if it is one.
-    pub fn relation(&self, path: &Path) -> Option<RelationPages<'_>> {
-        let file = self
-            .layout
-            .relation_file(self.place, path.as_os_str().as_bytes())?;
-        Some(RelationPages {
-            watch: self.watch.as_deref(),
-            name: format!("{}/{}", self.name, path.display()),
-            first_block: file.first_block(self.blocks_per_file)?,
-            main_fork: (self.plan.as_deref())
-                .and_then(|plan| MainFork::new(plan, path, file, self.blocks_per_file)),
-        })
     }
 }
 
@@ -160,5 +124,103 @@ mod tests {
         );
         assert!(rules.relation(Path::new("base/5/PG_VERSION")).is_none());
         assert!(rules.relation(Path::new("pg_xact/0000")).is_none());
+    }
+}
+
+impl DatabaseRules for ClusterRules {
+    fn action(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> EntryAction {
+        let path = path.as_os_str().as_bytes();
+        let kind = match kind {
+            FileType::Directory => EntryKind::Directory,
+            FileType::RegularFile => EntryKind::File,
+            FileType::Symlink => EntryKind::Link,
+            _ => EntryKind::Special,
+        };
+        match self.layout.treatment(self.place, path, kind) {
+            Treatment::Keep if kind == EntryKind::File && self.is_unlogged(path, dir) => EntryAction::Leave,
+            Treatment::Keep | Treatment::Tablespace(_) => EntryAction::Take,
+            Treatment::KeepEmpty => EntryAction::Empty,
+            // `pg_control` is read separately, after all other files.
+            Treatment::Omit | Treatment::KeepLast => EntryAction::Leave,
+        }
+    }
+
+    fn is_moved_part(&self, path: &Path) -> bool {
+        self.layout.is_moved_part(self.place, path.as_os_str().as_bytes())
+    }
+
+    fn paged_file(&self, path: &Path) -> Option<Box<dyn PagedFile + '_>> {
+        let file = self
+            .layout
+            .relation_file(self.place, path.as_os_str().as_bytes())?;
+        Some(Box::new(RelationPages {
+            watch: self.watch.as_deref(),
+            name: format!("{}/{}", self.name, path.display()),
+            first_block: file.first_block(self.blocks_per_file)?,
+            main_fork: (self.plan.as_deref())
+                .and_then(|plan| MainFork::new(plan, path, file, self.blocks_per_file)),
+        }))
+    }
+
+    fn has_user_data(&self, name: &[u8]) -> bool {
+        RelationFile::parse(name).is_some_and(|file| file.relation >= FIRST_USER_RELATION)
+    }
+
+    fn reads_unchanged_files(&self) -> Option<bool> {
+        Some(self.plan.as_ref()?.reads_unchanged_files)
+    }
+}
+
+impl RelationPages<'_> {
+    /// The backup's audit, and the number of the block at `offset`.
+    fn audit_at(&self, offset: u64) -> Option<(&Audit, u32)> {
+        let fork = self.main_fork.as_ref()?;
+        fork.plan.audit.as_ref().zip(fork.first_block(offset))
+    }
+}
+
+impl PagedFile for RelationPages<'_> {
+    fn check(
+        &self,
+        fd: &OwnedFd,
+        offset: u64,
+        bytes: &mut [u8],
+        result: &mut ChecksumResult,
+    ) -> rustix::io::Result<()> {
+        self.verify(fd, offset, bytes, result)
+    }
+
+    fn check_once(&self, offset: u64, bytes: &[u8]) {
+        self.verify_once(offset, bytes);
+    }
+
+    fn has_known_changes(&self, is_modified: bool) -> bool {
+        (self.main_fork.as_ref())
+            .is_some_and(|fork| fork.plan.changes.is_some() && (!is_modified || fork.has_changes()))
+    }
+
+    fn changed(&self, offset: u64) -> u128 {
+        self.main_fork
+            .as_ref()
+            .map_or(u128::MAX, |fork| fork.changed(offset))
+    }
+
+    fn audited(&self, offset: u64, pages: &[Page]) -> u128 {
+        let Some((audit, first_block)) = self.audit_at(offset) else {
+            return 0;
+        };
+        let indexed = (0..u128::BITS).zip(pages);
+        let covered = indexed.filter(|(index, page)| audit.covers(page, first_block + index));
+        covered.fold(0, |mask, (index, _)| mask | (1 << index))
+    }
+
+    fn may_fetch(&self) -> bool {
+        self.audit_at(0).is_some_and(|(audit, _)| audit.may_fetch())
+    }
+
+    fn compare(&self, offset: u64, index: usize, page: &Page, stored: &Page) {
+        if let Some((audit, first_block)) = self.audit_at(offset) {
+            audit.compare(&self.name, first_block + index as u32, page, stored);
+        }
     }
 }

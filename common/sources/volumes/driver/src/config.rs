@@ -1,10 +1,13 @@
 //! The section `[volumes.NAME]` of `agent.toml`.
 
-use super::commands::Interval;
 use holdfast_core::SourceRef;
+use holdfast_engine::config::{Table, commands::Interval};
 use holdfast_volumes_spec::is_name;
 use serde::{Deserialize, Serialize};
 use std::{fmt, path::PathBuf, time::Duration};
+
+pub(crate) static SECTIONS: Table<VolumesConfig> =
+    Table::new(holdfast_volumes_spec::KIND, VolumesConfig::check);
 
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(3600);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);

@@ -1,7 +1,12 @@
 //! A `[git.NAME]` section of `agent.toml`: the URL and credentials of a remote repository.
 
+use holdfast_engine::config::Table;
 use serde::Deserialize;
 use std::{net::IpAddr, path::PathBuf};
+
+pub(crate) static SECTIONS: Table<RemoteConfig> = Table::new(holdfast_git_spec::KIND, |remote| {
+    remote.check().map_err(String::from)
+});
 
 /// How to fetch a remote repository.
 #[derive(Debug, Clone, Deserialize)]

@@ -1,0 +1,7 @@
+//! What a job is asked to do, and what it reports. The client, the controller and the agent share these types.
+
+#![forbid(unsafe_code)]
+
+pub mod event;
+pub mod undo;
+pub mod wal;
