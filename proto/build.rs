@@ -1,4 +1,4 @@
-//! Compiles the protocol definitions without a `protoc` binary. Also writes `wire.txt`, a listing of the protocol that
+//! Compiles the protocol definitions without a `protoc` binary. Also writes `wire.txt`, a listing of `ControlService` that
 //! a test compares with the released protocol.
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use protox::prost::Message as _;
@@ -26,8 +26,27 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns one line per RPC, field and enum value, with every detail that programs of another version rely on.
+/// Returns the lines of `ControlService`, and of the messages and enums that it uses.
 fn listing(set: &FileDescriptorSet) -> Vec<String> {
+    let (mut listed, mut others): (Vec<_>, Vec<_>) =
+        (all_lines(set).into_iter()).partition(|line| line.starts_with("call holdfast.v1.ControlService/"));
+    let mut next = 0;
+    while let Some(line) = listed.get(next).cloned() {
+        // A reference to a type starts with a dot, and the second word of a line names the type that it belongs to.
+        for name in line
+            .split([' ', '(', ')'])
+            .filter_map(|word| word.strip_prefix('.'))
+        {
+            listed.extend(others.extract_if(.., |other| other.split(' ').nth(1) == Some(name)));
+        }
+        next += 1;
+    }
+    listed.sort();
+    listed
+}
+
+/// Returns one line per RPC, field and enum value, with every detail that programs of another version rely on.
+fn all_lines(set: &FileDescriptorSet) -> Vec<String> {
     let mut lines = Vec::new();
     for file in &set.file {
         let package = file.package();
@@ -56,7 +75,6 @@ fn listing(set: &FileDescriptorSet) -> Vec<String> {
             }
         }
     }
-    lines.sort();
     lines
 }
 

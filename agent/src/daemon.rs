@@ -254,6 +254,7 @@ fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
     let sealing = state.sealing.recipient().to_string();
     AgentHello {
         version: env!("CARGO_PKG_VERSION").into(),
+        protocol: holdfast_proto::protocol::CURRENT,
         keys_mac: state.keys.endorse(&signing, sealing.as_bytes()).to_vec().into(),
         signing_key: signing.to_vec().into(),
         sealing_key: sealing.into_bytes().into(),

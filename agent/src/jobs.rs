@@ -428,7 +428,6 @@ impl Jobs {
             offer.work,
             Some(
                 job_offer::Work::Restore(_)
-                    | job_offer::Work::RestoreWithOptions(_)
                     | job_offer::Work::ClusterRestore(_)
                     | job_offer::Work::SourceRestore(_)
             )

@@ -446,7 +446,8 @@ impl DataService for Data {
         respond(self.reads.admit_root(client.as_ref(), &response.root).await)?;
         // Journal pages have no snapshot record.
         if request.marks_in_use && response.snapshot.is_some() {
-            response.is_marked_in_use = respond(self.mark_in_use(&request.snapshot).await)?.into_inner();
+            respond(self.mark_in_use(&request.snapshot).await)?;
+response.is_marked_in_use = true;
         }
         Ok(Response::new(response))
     }

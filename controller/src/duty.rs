@@ -3,7 +3,7 @@
 
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, Reply, level,
+        Actor, CatalogView, Command, Reply,
         maintenance::{MaintenanceChange, MaintenanceRecord},
     },
     error::{Error, Result},
@@ -131,13 +131,11 @@ impl LeaderTerm {
 
     /// Records when a duty's next round is due, so that restarts cannot postpone it.
     pub(crate) async fn schedule_round(&self, duty: &str, at: UnixMillis) -> Result<()> {
-        if level::in_force(&self.view())? >= level::MAINTENANCE {
-            self.propose(Command::Maintenance(MaintenanceChange::Schedule {
+                    self.propose(Command::Maintenance(MaintenanceChange::Schedule {
                 task: duty.into(),
                 at,
             }))
             .await?;
-        }
         Ok(())
     }
 

@@ -27,6 +27,8 @@ pub trait Fleet: Send + Sync {
     fn hooks(&self) -> Vec<(Name, String)> {
         Vec::new()
     }
+    /// The protocol number of a connected agent.
+    fn protocol(&self, agent: &Name) -> Option<u32>;
     /// Whether an agent is connected and asks for automatic test restores.
     fn has_automatic_tests(&self, _agent: &Name) -> bool {
         false

@@ -14,6 +14,7 @@ mod maintenance;
 mod members;
 mod merges;
 mod omissions;
+mod outdated;
 mod partial;
 pub(crate) mod proof;
 pub(crate) mod protection;
@@ -334,7 +335,7 @@ impl Health {
         report
             .concerns
             .extend(members::concerns(&view, &self.member, now)?);
-        report.concerns.extend(anomalies::disabled(&view)?);
+        
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         self.check_leftovers(&view, scope, &mut report.concerns)?;
         standbys::add(&view, &*self.fleet, scope, &mut report)?;

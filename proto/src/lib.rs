@@ -4,6 +4,7 @@
 
 pub mod codec;
 pub mod node_role;
+pub mod protocol;
 mod states;
 pub mod undo;
 
@@ -36,8 +37,8 @@ impl v1::DiscoveredItem {
 
 #[cfg(test)]
 mod tests {
-    /// The listing of the released protocol. A release may add lines but never change one, because programs of earlier
-    /// releases keep making these calls.
+    /// The released `ControlService`. A release may add lines but never change one, because users' programs make these
+    /// calls.
     const RELEASED: &str = include_str!("../released.txt");
     /// The listing of the current protocol, written by the build script.
     const WIRE: &str = include_str!(concat!(env!("OUT_DIR"), "/wire.txt"));

@@ -62,9 +62,7 @@ async fn dispatch(
             let outcome = backup::run(context, &source, work).await;
             outcome.map(backup_result).map_err(or_interruption)
         }
-        Some(Kind::Restore(spec) | Kind::RestoreWithOptions(spec)) => {
-            job::run(context, &source_of(offer)?, spec).await
-        }
+        Some(Kind::Restore(spec)) => job::run(context, &source_of(offer)?, spec).await,
         Some(Kind::ClusterRestore(spec)) => {
             cluster::run(context, &source_of(offer)?, spec, offer.may_start_privately).await
         }
@@ -73,14 +71,12 @@ async fn dispatch(
         Some(Kind::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
         Some(Kind::Action(work)) => actions::run(context, work).await,
         Some(Kind::Check(work)) => backup::check(context, &source_of(offer)?, work).await,
-        Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) if work.is_automatic => {
+        Some(Kind::TestRestore(work)) if work.is_automatic => {
             let (context, source, work) = (Arc::clone(context), source_of(offer)?, work.clone());
             let test = async move { Box::pin(test_restore::run(&context, &source, &work)).await };
             low_priority::run(test).await
         }
-        Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) => {
-            test_restore::run(context, &source_of(offer)?, work).await
-        }
+        Some(Kind::TestRestore(work)) => test_restore::run(context, &source_of(offer)?, work).await,
         None => Err(fault::invalid(
             "this agent does not support that kind of job; upgrade it",
         )),

@@ -5,7 +5,7 @@ use super::JobTable;
 use holdfast_core::limits::AGENT_JOBS_MAX;
 use holdfast_proto::v1::{
     JobOffer,
-    job_offer::Work::{Backup, SourceTestRestore, TestRestore},
+    job_offer::Work::{Backup, TestRestore},
 };
 use std::sync::atomic::Ordering;
 
@@ -21,8 +21,8 @@ pub(super) enum Class {
 impl Class {
     pub fn of(offer: &JobOffer) -> Self {
         match &offer.work {
-            Some(TestRestore(work) | SourceTestRestore(work)) if work.is_automatic => Self::AutomaticTest,
-            Some(Backup(_) | TestRestore(_) | SourceTestRestore(_)) => Self::Background,
+            Some(TestRestore(work)) if work.is_automatic => Self::AutomaticTest,
+            Some(Backup(_) | TestRestore(_)) => Self::Background,
             _ => Self::Foreground,
         }
     }
@@ -30,7 +30,7 @@ impl Class {
 
 /// Cancels the automatic test if `offer` is a requested one, because tests run one at a time.
 pub(super) fn displace_automatic_test(table: &mut JobTable, offer: &JobOffer) {
-    if !matches!(&offer.work, Some(TestRestore(work) | SourceTestRestore(work)) if !work.is_automatic) {
+    if !matches!(&offer.work, Some(TestRestore(work)) if !work.is_automatic) {
         return;
     }
     for (job, running) in &table.running {

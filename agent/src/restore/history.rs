@@ -63,7 +63,7 @@ pub(crate) async fn record(context: &JobContext, offer: &JobOffer, mut result: J
     };
     let (mut items, selection) = (take(RESTORED_ITEM), take(RESTORED_SELECTION).pop());
     let target = match &offer.work {
-        Some(Work::Restore(spec) | Work::RestoreWithOptions(spec)) if !items.is_empty() => &spec.target,
+        Some(Work::Restore(spec)) if !items.is_empty() => &spec.target,
         Some(Work::ClusterRestore(spec)) => &spec.target,
         // An undo restores only a part of its target.
         Some(Work::SourceRestore(spec)) if spec.target.starts_with(holdfast_proto::undo::TARGET_PREFIX) => {

@@ -49,7 +49,7 @@ impl RestoreService {
         let target = target_of(context, offer)?;
         // Test restores run one at a time, regardless of which process runs them.
         let _turn = match offer.work {
-            Some(job_offer::Work::TestRestore(_) | job_offer::Work::SourceTestRestore(_)) => tokio::select! {
+            Some(job_offer::Work::TestRestore(_)) => tokio::select! {
                 turn = context.scratch_turn.lock() => Some(turn),
                 () = context.cancelled() => {
                     return Some(failed(&fault::interrupted("the job was cancelled")));
@@ -118,9 +118,7 @@ impl RestoreService {
 /// run, and for restores that will be rejected anyway.
 pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
     match offer.work.as_ref()? {
-        job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec) => {
-            Some(PathBuf::from(&spec.target))
-        }
+        job_offer::Work::Restore(spec) => Some(PathBuf::from(&spec.target)),
         job_offer::Work::ClusterRestore(spec) => Some(PathBuf::from(&spec.target)),
         job_offer::Work::SourceRestore(spec) if spec.target.starts_with('/') => {
             Some(PathBuf::from(&spec.target))
@@ -131,7 +129,6 @@ pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBu
             Some(super::undo::server::scratch_root(&context.config))
         }
         job_offer::Work::TestRestore(_)
-        | job_offer::Work::SourceTestRestore(_)
         | job_offer::Work::DrillRestore(_)
         | job_offer::Work::DrillCleanup(_)
         | job_offer::Work::SourceRestore(_) => context.config.scratch.clone(),

@@ -7,14 +7,14 @@ use holdfast_proto::v1::{
 };
 use tonic::{Code, Response};
 
-/// The response is empty if the controllers are too old, or if this host lacks the permission.
+/// The response is empty if this host lacks the permission.
 pub(crate) async fn find(
     client: &RegistrationServiceClient<Connection>,
     request: &FindClusterRequest,
 ) -> Result<FindClusterResponse> {
     let call = || async {
         match client.clone().find_cluster(request.clone()).await {
-            Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+            Err(status) if status.code() == Code::PermissionDenied => {
                 Ok(Response::new(FindClusterResponse::default()))
             }
             result => result,

@@ -19,7 +19,6 @@ use std::{
     time::Duration,
 };
 use tokio::runtime::Handle;
-use tonic::Code;
 
 /// The engine's access to the controllers within a backup session. Its threads call these blocking methods.
 pub trait Remote: Send + Sync {
@@ -145,14 +144,8 @@ impl GrpcRemote {
             pack: pack.as_bytes().to_vec().into(),
             len: len as u64,
         };
-        match client.get_upload_state(request).await {
-            Ok(response) => {
-                Ok(usize::try_from(response.into_inner().arrived).map_or(0, |arrived| arrived.min(len)))
-            }
-            // Older controllers do not keep partial uploads.
-            Err(status) if status.code() == Code::Unimplemented => Ok(0),
-            Err(status) => Err(from_status(status)),
-        }
+        let state = client.get_upload_state(request).await.map_err(from_status)?;
+        Ok(usize::try_from(state.into_inner().arrived).map_or(0, |arrived| arrived.min(len)))
     }
 }
 

@@ -14,7 +14,7 @@ pub use generation::{GENERATION_REPLACED, NewestGeneration};
 use crate::{
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity},
-    observability::trace::TraceInterceptor,
+    observability::trace::CallMetadata,
     pki::{
         Fingerprint, TlsIdentity,
         peer::{PeerVerifier, PinnedKeyAuthorizer},
@@ -45,7 +45,7 @@ use tonic::{
 
 /// A connection that sends the trace context with every call. Pass it to a generated client's `new`. It reconnects
 /// automatically after an outage.
-pub type Connection = InterceptedService<Channel, TraceInterceptor>;
+pub type Connection = InterceptedService<Channel, CallMetadata>;
 
 /// A controller that is a member of a cluster pings a client from which it has received nothing for this long.
 pub const MEMBER_PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -261,7 +261,7 @@ async fn open(addresses: Addresses, config: ClientConfig, options: &ConnectOptio
         .connect_with_connector(connector)
         .await
         .map_err(|e| NetError::Unavailable(format!("connect: {}", crate::status::error_chain(&e))))?;
-    Ok(InterceptedService::new(channel, TraceInterceptor))
+    Ok(InterceptedService::new(channel, CallMetadata))
 }
 
 #[derive(Clone)]

@@ -190,14 +190,6 @@ impl StoreDocument {
         self.location.starts_with("sftp://")
     }
 
-    /// Whether the document uses a feature that version 0.2 lacks: SFTP, Azure immutability or a lock of several years.
-    pub fn has_extended_features(&self) -> bool {
-        let is_long = |period| !LOCK_DAYS.contains(&(period / DAY_MS));
-        self.is_sftp()
-            || (self.object_lock && self.location.starts_with("azure://"))
-            || self.lock_period().is_some_and(is_long)
-    }
-
     /// Whether the store is a directory, on this host or on an SSH server.
     fn is_on_disk(&self) -> bool {
         self.is_directory() || self.is_sftp()

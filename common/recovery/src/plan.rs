@@ -119,29 +119,6 @@ impl RecoveryPlan {
             .any(|name| name == holdfast_policy::host_recovery::STOP)
     }
 
-    /// Whether any step uses an instant restore.
-    pub fn has_instant_restore(&self) -> bool {
-        self.has_restore(|target| target.instant)
-    }
-
-    /// Whether the plan sets `consistent` or `if_suspect`.
-    pub fn has_choices(&self) -> bool {
-        self.consistent || self.has_restore(|target| target.if_suspect.is_some())
-    }
-
-    /// Whether the restore of any source, including those of undo steps, satisfies `predicate`.
-    fn has_restore(&self, predicate: impl Fn(&RestoreStep) -> bool) -> bool {
-        let mut steps: Vec<&Step> = self.steps.iter().collect();
-        while let Some(step) = steps.pop() {
-            let mut targets = step.restore.iter().flat_map(RestoreStep::targets);
-            if targets.any(|target| predicate(&target)) {
-                return true;
-            }
-            steps.extend(step.parallel.iter().chain(step.undo.as_deref()));
-        }
-        false
-    }
-
     /// Parses and validates a plan.
     pub fn from_json(text: &str) -> Result<Self, String> {
         check_size(text)?;

@@ -37,7 +37,6 @@ use crate::{
     command::{Actor, Command, Proposal, Reply},
     error::{Error, Refusal, Result},
     kv::{Read, Txn},
-    level,
     model::{Agent, GroupChange, Job, ReplicaChange, RosterChange, Source},
     primary::PrimaryChange,
     query::Queries,
@@ -184,9 +183,6 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     let proposal = cx.proposal;
     if !matches!(proposal.command, Command::Init { .. }) && cx.txn.meta()?.is_none() {
         return refuse::unavailable("the cluster is not initialised yet; try again shortly");
-    }
-    if let Some(refusal) = level::check(&*cx.txn, proposal.command.field_level())? {
-        return Err(CommandError::Refused(refusal));
     }
     match &proposal.command {
         Command::Init { meta } => identity::init(cx, meta),

@@ -340,6 +340,23 @@ pub struct LimitsInForce {
     pub warnings: Vec<String>,
 }
 
+impl JobOutcome {
+    /// The outcome of a job that ended without a result.
+    pub fn of_error(state: JobState, kind: ErrorKind, error: String) -> Self {
+        Self {
+            state,
+            error_kind: Some(kind),
+            error,
+            snapshot: None,
+            stats: RunStats::default(),
+            limits: None,
+            findings: Vec::new(),
+            test: None,
+            cluster: None,
+        }
+    }
+}
+
 /// A unit of work for an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {

@@ -18,7 +18,6 @@ pub(crate) async fn start(
     agents: Vec<String>,
     consistent: Option<bool>,
 ) -> Result<String> {
-    crate::recovery::check_agents_option(cluster, &agents).await?;
     let request = v1::StartDrillRequest {
         plan: plan.into(),
         agents,

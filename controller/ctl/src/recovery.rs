@@ -31,26 +31,6 @@ row! {
     try_from v1::RecoveryPlanInfo { document }
 }
 
-/// Whether the cluster records successors, and accepts `--agent`.
-pub(crate) async fn has_successors(cluster: &Cluster) -> Result<bool> {
-    let request = v1::ListRecoveryPlansRequest::default();
-    Ok(cluster
-        .call(Control::list_recovery_plans, &request)
-        .await?
-        .has_successors)
-}
-
-/// Refuses `--agent` if the controllers would ignore it, and so use the agents that the plan names.
-pub(crate) async fn check_agents_option(cluster: &Cluster, agents: &[String]) -> Result<()> {
-    if agents.is_empty() || has_successors(cluster).await? {
-        return Ok(());
-    }
-    let error = unsupported("--agent needs cluster level 7");
-    Err(error.with_hint(
-        "upgrade all controllers and run `holdfastctl cluster upgrade`, or change the agent in the plan",
-    ))
-}
-
 /// A run of a recovery plan, with its measured RTO and RPO.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct RunReport {
@@ -142,15 +122,6 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
         })
         .await?;
     found.into_iter().map(PlanRow::try_from).collect()
-}
-
-/// Refuses `--consistent` if the controller would ignore it.
-pub(crate) async fn require_support(cluster: &Cluster, consistent: Option<bool>) -> Result<()> {
-    if consistent != Some(true) || has_successors(cluster).await? {
-        return Ok(());
-    }
-    Err(unsupported("--consistent needs cluster level 7")
-        .with_hint("upgrade all controllers, then run: holdfastctl cluster upgrade"))
 }
 
 /// Lists the runs of one plan, or of all plans, newest first. Runs of every `RunKind` are included.

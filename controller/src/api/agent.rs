@@ -257,11 +257,12 @@ impl Agents {
         let hooks = hooks.map(|name| name.chars().take(TEXT_MAX).collect()).collect();
         let has_automatic_tests = hello.has_automatic_tests;
         let has_discovery = hello.has_discovery;
+let protocol = holdfast_proto::protocol::of_agent(&hello);
         self.record_hello(&identity, hello)
             .await
             .map_err(|error| to_status(error))?;
         let agent = &identity.name;
-        let registration = self.hub.register(agent, boot_id, messages.clone());
+        let registration = self.hub.register(agent, boot_id, protocol, messages.clone());
         self.hub.set_hooks(agent, hooks);
         self.hub.set_automatic_tests(agent, has_automatic_tests);
         tracing::info!(%agent, "connected");
@@ -308,6 +309,7 @@ impl Agents {
             hooks: _,
             has_automatic_tests: _,
             has_discovery: _,
+protocol: _,
         } = hello;
         let version: String = version.chars().take(TEXT_MAX).collect();
         let allow: Vec<String> = allow

@@ -25,7 +25,7 @@ use crate::{
     catalog::{
         Actor, Command, Queries as _,
         apply::check_removal,
-        level::FIRST as FIRST_LEVEL,
+        
         model::{CLUSTER_LEVEL, Peer, Roster, RosterChange},
     },
     error::{Error, Result, from_net_error},
@@ -216,9 +216,7 @@ impl LocalMember {
             .await?;
 
         // Raise the applicant to the cluster's level, form the cluster if necessary, and add the applicant.
-        if level > FIRST_LEVEL {
-            self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
-        }
+                    self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
         if roster.is_none() {
             self.raise_level(level).await?;
             let form = RosterChange::Form {

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        CatalogView, Command, NewSnapshot, Queries, Reply, level,
+        CatalogView, Command, NewSnapshot, Queries, Reply,
         merges::Merges,
         model::{RunStats, Session, SessionState, Snapshot},
         primary::PrimaryBucket,
@@ -75,7 +75,7 @@ impl Data {
             position,
             comparison: comparison::for_commit(&self.parts.catalog.view(), &session.source, measures)?
                 .map(Box::new),
-            inventory: comparison::inventory(&self.parts.catalog.view(), inventory)?,
+            inventory: comparison::inventory(inventory),
             is_increment,
             found_missed_changes,
             state_at: records_state_time.then_some(state_at),
@@ -325,8 +325,7 @@ fn needs_state_time(view: &CatalogView, session: &Session, position: Option<Stre
     let earlier = parent
         .and_then(|parent| parent.position)
         .map(|earlier| earlier.stream);
-    let is_first = position.is_some_and(|position| Some(position.stream) != earlier);
-    Ok(is_first && level::in_force(view)? >= level::STATE_TIMES)
+    Ok(position.is_some_and(|position| Some(position.stream) != earlier))
 }
 
 fn success_response(snapshot: &Snapshot) -> pb::CommitResponse {

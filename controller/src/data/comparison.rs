@@ -1,7 +1,7 @@
 //! Prepares the input of anomaly detection for a commit.
 
 use crate::{
-    catalog::{Queries, level, model::Comparison},
+    catalog::{Queries, model::Comparison},
     error::Result,
 };
 use holdfast_core::{SourceRef, limits::PROBLEM_TEXT_MAX};
@@ -11,28 +11,24 @@ use holdfast_policy::{
 };
 use holdfast_proto::v1 as pb;
 
-/// Combines the agent's measurements of a backup with the policy of `source`, for anomaly detection. Returns `None`
-/// while the cluster may have older members, which would ignore this input and apply the commit differently.
+/// Combines the agent's measurements of a backup with the policy of `source`, for anomaly detection.
 pub(super) fn for_commit(
     view: &impl Queries,
     source: &SourceRef,
     measures: Option<pb::Measures>,
 ) -> Result<Option<Comparison>> {
-    if !level::detects_anomalies(view)? {
-        return Ok(None);
-    }
     let measures = measures.unwrap_or_default();
-    let tracks_items = tracks_items(view)?;
+    
     let zeroed = |tally: &Option<pb::Tally>| {
         tally
             .as_ref()
-            .filter(|_| tracks_items)
+            
             .map_or(0, |tally| tally.zeroed)
     };
     Ok(Some(Comparison {
         is_exempt: is_exempt(view, source)?,
-        tracks_items,
-        forgets_peaks: level::in_force(view)? >= level::KNOWN_DAMAGE,
+tracks_items: true,
+        forgets_peaks: true,
         measures: Measures {
             zeroed: Zeroed {
                 files: zeroed(&measures.files),
@@ -59,11 +55,9 @@ pub(super) fn is_exempt(view: &impl Queries, source: &SourceRef) -> Result<bool>
     Ok(policy.is_some_and(|policy| policy.ignore_anomalies))
 }
 
-/// Converts and bounds the items of a backup. Returns `None` while the cluster may have members that would ignore them.
-pub(super) fn inventory(view: &impl Queries, wire: Option<pb::Inventory>) -> Result<Option<Box<Inventory>>> {
-    let (Some(wire), true) = (wire, tracks_items(view)?) else {
-        return Ok(None);
-    };
+/// Converts and bounds the items of a backup.
+pub(super) fn inventory(wire: Option<pb::Inventory>) -> Option<Box<Inventory>> {
+let wire = wire?;
     let fits = |path: &String| path.len() <= PROBLEM_TEXT_MAX;
     let items = wire.items.into_iter().filter(|item| fits(&item.path));
     let mut items: Vec<Item> = (items.take(ITEMS_MAX))
@@ -80,16 +74,12 @@ pub(super) fn inventory(view: &impl Queries, wire: Option<pb::Inventory>) -> Res
         })
         .collect();
     items.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(Some(Box::new(Inventory {
+    Some(Box::new(Inventory {
         selection: wire.selection,
         items,
         is_truncated: wire.is_truncated,
         deselected: wire.deselected.into_iter().filter(fits).take(ITEMS_MAX).collect(),
-    })))
-}
-
-fn tracks_items(view: &impl Queries) -> Result<bool> {
-    Ok(level::in_force(view)? >= level::APPLICATIONS)
+    }))
 }
 
 fn tally(wire: Option<pb::Tally>) -> Tally {

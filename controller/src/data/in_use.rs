@@ -2,7 +2,7 @@
 
 use super::{Data, wire};
 use crate::{
-    catalog::{Actor, Command, Queries as _, level},
+    catalog::{Actor, Command, Queries as _},
     error::Result,
 };
 
@@ -10,18 +10,15 @@ use crate::{
 const MARK_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
 impl Data {
-    /// Marks a snapshot that the caller may read. Returns false if the cluster's level does not support that.
-    pub(super) async fn mark_in_use(&self, id: &bytes::Bytes) -> Result<bool> {
+    /// Marks a snapshot that the caller may read.
+    pub(super) async fn mark_in_use(&self, id: &bytes::Bytes) -> Result<()> {
         let (catalog, snapshot) = (&self.parts.catalog, wire::id(id)?);
         let (view, now) = (catalog.view(), catalog.both_clocks()?);
-        if level::in_force(&view)? < level::INSTANT_RESTORES {
-            return Ok(false);
-        }
         let used_at = view.snapshot(snapshot)?.and_then(|record| record.used_at);
         if used_at.is_none_or(|at| now.since(at) >= MARK_INTERVAL_MS) {
             let command = Command::MarkSnapshotInUse { snapshot };
             catalog.propose(Actor::System, None, command).await?;
         }
-        Ok(true)
+        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     catalog::{
-        Queries, level,
+        Queries,
         model::{Snapshot, Verdict},
     },
     error::Result,
@@ -15,9 +15,7 @@ pub(super) fn full_read_reason(view: &impl Queries, parent: Option<&Snapshot>) -
         return Ok(Some("there is no previous snapshot".into()));
     };
     let has_failed_test = (parent.last_test.as_ref()).is_some_and(|test| test.verdict == Verdict::Failed);
-    let reason = if level::in_force(view)? < level::INCREMENTS {
-        "increments need a higher cluster level; upgrade all controllers, then run `holdfastctl cluster upgrade`"
-    } else if view.shortfall(&parent.source)?.has_missed_changes() {
+    let reason = if view.shortfall(&parent.source)?.has_missed_changes() {
         return Ok(Some(format!(
             "increments are off because one missed a change; `holdfastctl retention accept {}` turns them on",
             parent.source

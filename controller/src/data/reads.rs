@@ -9,7 +9,6 @@ use crate::{
         Actor, Command, Queries as _,
         access::{AccessQueries as _, Approval},
         audit::{AuditChange, AuditQueries as _, read_operation},
-        level,
     },
     error::{Error, Result},
     raft::Catalog,
@@ -217,9 +216,6 @@ impl ReadAudit {
 
     /// Writes the record in its own task, and waits for it unless the catalog cannot accept changes.
     async fn record(self: &Arc<Self>, actor: &Actor, change: AuditChange) -> Result<()> {
-        if level::in_force(&self.catalog.view())? < level::FIRST_DAY {
-            return Ok(());
-        }
         let Ok(permit) = Arc::clone(&self.pending).try_acquire_owned() else {
             tracing::error!(%actor, ?change, "a read is missing from the audit log: too many records are waiting");
             return Ok(());

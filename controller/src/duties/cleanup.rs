@@ -9,7 +9,6 @@ use crate::{
         apply::GC_BATCH,
         keys,
         kv::{Read as _, decode},
-        level,
         maintenance::{Horizon, MaintenanceChange, MaintenanceRecord},
         merges::is_deletion_paused,
         primary::{PrimaryBucket, is_bucket},
@@ -162,9 +161,6 @@ impl Duty for Cleanup {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.catalog().both_clocks()?);
-        if level::in_force(&view)? < level::MAINTENANCE {
-            return Ok(Next::idle(POLL_INTERVAL));
-        }
         // A horizon in the future came from a wrong clock.
         let horizon = MaintenanceRecord::read(&view)?.horizon;
         let Some(horizon) = horizon.filter(|horizon| horizon.time.date <= now.date) else {

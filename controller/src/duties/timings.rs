@@ -2,7 +2,7 @@
 //! that show how much WAL it replayed.
 
 use crate::{
-    catalog::{Command, Queries as _, level, paged},
+    catalog::{Command, Queries as _, paged},
     duty::{Duty, LeaderTerm, Next},
     error::Result,
     replay::unrecorded_timing,
@@ -24,9 +24,6 @@ impl Duty for Timings {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now, mut recorded) = (leader.view(), leader.now(), Vec::new());
-        if level::in_force(&view)? < level::INCREMENTS {
-            return Ok(Next::idle(POLL_INTERVAL));
-        }
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = source?;
             let is_recent =

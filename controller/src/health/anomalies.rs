@@ -4,7 +4,7 @@ use super::{Concern, kinds};
 use crate::{
     anomalies::incidents,
     catalog::{
-        Queries, level,
+        Queries,
         model::{Incident, Source},
     },
     error::Result,
@@ -81,17 +81,3 @@ fn suspect_data(view: &impl Queries, source: &Source, incident: &Incident) -> Re
     }))
 }
 
-/// Returns a note if the cluster level is too low for anomaly detection.
-pub(super) fn disabled(view: &impl Queries) -> Result<Option<Concern>> {
-    let note = || Concern {
-        is_quiet: true,
-        ..Concern::new(
-            kinds::level_too_low(),
-            "anomalies disabled",
-            "",
-            "emptied or encrypted data is not detected at this cluster level",
-        )
-        .with_remedy("upgrade all controllers, then run `holdfastctl cluster upgrade`")
-    };
-    Ok((!level::detects_anomalies(view)?).then(note))
-}

@@ -6,7 +6,6 @@ use crate::{
         CatalogView, Queries as _,
         access::{ADMIN_YEAR_MS, AccessQueries as _},
         audit::AuditQueries as _,
-        level,
         primary::PrimaryBucket,
         split::Split,
     },
@@ -50,7 +49,8 @@ impl Health {
         concerns.extend(self.migration_concern(view)?);
         self.check_recovery_objects(concerns);
         add_retention_pause_concerns(view, concerns)?;
-        concerns.extend(unaudited_reads_note(view)?);
+concerns.extend(super::outdated::agents(view, &*self.fleet)?);
+        
         if let Some(exemption) = view.exemption(now)? {
             let text = format!(
                 "after the takeover, {} can restore, add hosts and reissue credentials without approval for another {}",
@@ -332,17 +332,6 @@ pub(super) fn store_filling_concern(location: &str, full_at: UnixMillis, now: Un
         )
         .with_remedy("add storage or shorten retention")
     })
-}
-
-/// Returns a note if the cluster level is too low for auditing reads.
-fn unaudited_reads_note(view: &CatalogView) -> Result<Option<Concern>> {
-    let text = "reads of backup content are not audited at this cluster level";
-    let note = || Concern {
-        is_quiet: true,
-        ..Concern::new(kinds::level_too_low(), "reads unaudited", "", text)
-            .with_remedy("upgrade all controllers, then run `holdfastctl cluster upgrade`")
-    };
-    Ok((level::in_force(view)? < level::FIRST_DAY).then(note))
 }
 
 /// Warns before the administrator certificate expires. Certificates last a year from the last known renewal, or from

@@ -1,27 +1,10 @@
 //! Offers queued jobs to connected agents, and abandons the attempts of agents that stop responding.
 
 use super::{Hub, admission::held_back};
-use crate::{
-    catalog::{
-        Actor, CatalogView, Command, Queries as _,
-        apply::{is_extra_backup, policy_of_job},
-        model::{Job, JobState, JobWork},
-        query::groups::{Condition, GroupQueries as _},
-    },
-    error::{Error, Result},
-    fleet::Fleet as _,
-    raft::Catalog,
-    scheduling::{better_agent, waits_for_window},
-    wire::{
-        wire_action, wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref,
-        wire_restore, wire_source_restore, wire_test_restore,
-    },
-};
-use holdfast_core::limits;
+use crate::{catalog::{Actor, CatalogView, Command, Queries as _, apply::{is_extra_backup, policy_of_job}, model::{Job, JobState, JobWork, JobOutcome}, query::groups::{Condition, GroupQueries as _}}, error::{Error, Result}, fleet::Fleet as _, raft::Catalog, scheduling::{better_agent, waits_for_window}, wire::{wire_action, wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref, wire_restore, wire_source_restore, wire_test_restore}};
+use holdfast_core::{limits, ErrorKind};
 use holdfast_net::{host_limits, trace};
-use holdfast_proto::v1::{
-    BackupWork, CheckWork, JobOffer, PostgresSpec, SourceSpec, controller_message, job_offer,
-};
+use holdfast_proto::{v1::{BackupWork, CheckWork, JobOffer, PostgresSpec, SourceSpec, controller_message, job_offer}, protocol};
 use holdfast_specs::Settings;
 use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
@@ -118,6 +101,9 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     let Some(mut body) = build_offer(&catalog.view(), job, catalog.now())? else {
         return Ok(());
     };
+    if hub.protocol(&job.agent).is_some_and(|number| Some(number) < body.work.as_ref().map(protocol::needed_for)) {
+        return fail_for_outdated_agent(catalog, job).await;
+    }
     if let Some(job_offer::Work::Backup(BackupWork { spec: Some(spec), .. })) = &mut body.work
         && may_be_unplanned_base(hub, job)
         && let Ok(Some(settings)) = Settings::read(
@@ -139,6 +125,16 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
         tracing::debug!(job = %job.id, agent = %job.agent, "cannot send the job to the agent");
     }
     Ok(())
+}
+
+async fn fail_for_outdated_agent(catalog: &Catalog, job: &Job) -> Result<()> {
+    let text = format!("agent {} is too old for this job; upgrade it", job.agent);
+    let command = Command::FinishJob {
+        job: job.id,
+        attempt: job.attempt,
+        outcome: JobOutcome::of_error(JobState::Failed, ErrorKind::Unsupported, text).into(),
+    };
+    catalog.propose(Actor::System, None, command).await.map(drop)
 }
 
 /// Whether a backup may have started because its stream needs a base. The catalog does not distinguish such a job from a
@@ -193,9 +189,6 @@ fn build_offer(view: &CatalogView, job: &Job, now: holdfast_core::UnixMillis) ->
             None => return Ok(None),
         },
         JobWork::Action(spec) => job_offer::Work::Action(wire_action(view, spec)?),
-        JobWork::Restore(spec) if spec.options.is_some() => {
-            job_offer::Work::RestoreWithOptions(wire_restore(spec))
-        }
         JobWork::Restore(spec) => job_offer::Work::Restore(wire_restore(spec)),
         JobWork::RestoreCluster(spec) => {
             job_offer::Work::ClusterRestore(holdfast_proto::v1::ClusterRestoreSpec {
@@ -210,14 +203,7 @@ fn build_offer(view: &CatalogView, job: &Job, now: holdfast_core::UnixMillis) ->
         JobWork::TestRestore(spec) => {
             let mut work = wire_test_restore(spec);
             work.is_automatic = job.is_automatic_test();
-            if view
-                .source(&job.source)?
-                .is_some_and(|source| source.spec.is_some())
-            {
-                job_offer::Work::SourceTestRestore(work)
-            } else {
-                job_offer::Work::TestRestore(work)
-            }
+            job_offer::Work::TestRestore(work)
         }
         JobWork::DrillRestore(spec) => job_offer::Work::DrillRestore(crate::wire::wire_drill_restore(spec)),
         JobWork::DrillCleanup(plan) => job_offer::Work::DrillCleanup(plan.to_string()),

@@ -49,6 +49,7 @@ struct Stream {
     /// The names of the agent's hook sections.
     hooks: Vec<String>,
     has_automatic_tests: bool,
+    protocol: u32,
     is_under_pressure: bool,
     scanner: Option<Arc<Scanner>>,
     /// The agent's latest test of the controller addresses.
@@ -135,7 +136,7 @@ impl Hub {
     pub fn register(
         self: &Arc<Self>,
         agent: &Name,
-        boot_id: u64,
+        boot_id: u64, protocol: u32,
         messages: mpsc::Sender<ControllerMessage>,
     ) -> Registration {
         let mut state = self.state.lock();
@@ -148,6 +149,7 @@ impl Hub {
             queues: None,
             hooks: Vec::new(),
             has_automatic_tests: false,
+protocol,
             is_under_pressure: false,
             scanner: None,
             probes: Arc::default(),
@@ -377,6 +379,10 @@ impl Fleet for Hub {
         streams
             .flat_map(|(agent, stream)| stream.hooks.iter().map(|name| (agent.clone(), name.clone())))
             .collect()
+    }
+
+    fn protocol(&self, agent: &Name) -> Option<u32> {
+        Some(self.state.lock().streams.get(agent)?.protocol)
     }
 
     fn has_automatic_tests(&self, agent: &Name) -> bool {

@@ -269,7 +269,7 @@ kinds! {
         "restore those holds and policies, or accept the difference with `holdfastctl retention resume`";
     failover_forced(): "Forced failover is unfinished",
         "import each former member with `holdfastctl site failback --import NAME=STORE --kit FILE`";
-    level_too_low(): "Upgrade is unfinished", "upgrade all controllers, then run `holdfastctl cluster upgrade`";
+    agent_outdated(agent): "Agent needs an upgrade", "install the new holdfast-agent package on {agent}";
     hidden_problem(): "Backups may be affected", "contact an administrator";
 
     // Access and notifications

@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{
-        Queries, level,
+        Queries,
         model::{DrillRestoreSpec, JobWork, RecoverySpec, RestoreStep, StoreContents},
     },
     cluster::mirror::tail_spans::TailSpans,
@@ -37,8 +37,8 @@ pub(super) fn resolve(
     let mut resolved = restore::resolve(view, tails, step, Goal::of(run, name), now, known_until)?;
     // Controllers with a lower feature level would store the job without its `options`, so their catalogs would differ
     // from the leader's.
-    let supports_options = level::in_force(view)? >= level::DRILL_OPTIONS;
-    let real_step = real_step(plan, name).filter(|_| supports_options);
+    
+    let real_step = real_step(plan, name);
     let mut members = written_members(view, &plan.name, name)?.into_iter();
     for order in &mut resolved.jobs {
         let member = members.next().unwrap_or_else(|| order.source.clone());

@@ -158,10 +158,6 @@ impl AuditCopy {
 
     /// Compares the catalog with the last update, without a request to the store.
     pub fn missing(&mut self, view: &CatalogView) -> Result<Missing> {
-        // An older member would report the objects as stray files.
-        if level::in_force(view)? < level::FIRST_DAY {
-            return Ok(Missing::Nothing);
-        }
         while let SettingsObject::Current { checked, .. } = &mut self.settings
             && let Some(record) = view.audit_record(OWN_LOG, *checked + 1)?
         {

@@ -37,7 +37,7 @@ pub use takeover::{GenuineRoot, OldVault, TAKEOVER_HINT, Takeover};
 
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, Queries, Reply, keys, level,
+        Actor, CatalogView, Command, Queries, Reply, keys,
         losses::LossQueries as _,
         maintenance::MaintenanceChange,
         model::{JournalMode, Now, SnapshotState, Source, Streaming, Vault},
@@ -495,7 +495,7 @@ impl Gc {
         if view
             .gc_run()?
             .is_some_and(|run| now.saturating_sub(run.started_at) > LONG_RUN_MS)
-            && level::in_force(&view)? >= level::MAINTENANCE
+            
         {
             let command = Command::Maintenance(MaintenanceChange::EndLongCollection);
             self.catalog.propose(Actor::System, None, command).await?;

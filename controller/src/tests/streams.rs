@@ -171,7 +171,7 @@ impl StreamWorld for World {
 }
 
 #[test]
-fn level_1_refuses_streams_until_the_cluster_is_upgraded() {
+fn entries_of_level_1_are_replayed_by_its_rules() {
     let mut world = World::new();
     world.ok(Command::Roster(RosterChange::Form {
         name: name("ctl1"),
@@ -184,24 +184,18 @@ fn level_1_refuses_streams_until_the_cluster_is_upgraded() {
         level: 1,
         time_zone: "UTC".into(),
     }));
-    for command in [put_logs(), put_postgres(Some(Streaming::Async))] {
-        assert_eq!(command.level(), 2);
-        world.refused(ErrorKind::Conflict, command);
-    }
     world.ok(put_postgres(None));
     // A leader of an earlier release can propose any file name. At cluster level 1, the members record a range entry as
     // WAL.
     let append = world.next_page(7, &entry(0));
-    assert_eq!(append.level(), 2);
+    
     world.ok(append);
     assert_eq!(world.stream_journal().last_file, entry(0));
     world.ok(Command::Roster(RosterChange::Upgrade { level: 2 }));
     world.ok(Command::Roster(RosterChange::Upgrade { level: 1 }));
     world.ok(put_postgres(Some(Streaming::Sync)));
     assert!(world.followed().is_followed());
-    // Released controllers support level 2, which has no anomaly detection.
-    assert!(!crate::catalog::level::detects_anomalies(&world.kv).unwrap());
-    world.ok(Command::Roster(RosterChange::Upgrade { level: 3 }));
+    }));
     assert!(crate::catalog::level::detects_anomalies(&world.kv).unwrap());
 }
 

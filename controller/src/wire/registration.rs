@@ -21,8 +21,7 @@ const TEXT_MAX: usize = 4096;
 /// The accepted delays of `on_change`, as in a document.
 const ON_CHANGE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
 
-/// The kind with which a host requests a PostgreSQL source with `method: replication`. Older controllers refuse it,
-/// whereas they would ignore an additional field.
+/// The kind with which a host requests a PostgreSQL source with `method: replication`.
 const POSTGRES_REPLICATION: &str = "postgres/replication";
 
 /// The JSON is written in the key order of `holdfastctl`, so that applying the same source again changes nothing.

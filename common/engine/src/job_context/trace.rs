@@ -90,12 +90,10 @@ fn kind_of(offer: &JobOffer) -> &'static str {
         Some(Work::Backup(_)) => "backup",
         Some(Work::Action(_)) => "action",
         Some(Work::Check(_)) => "check",
-        Some(Work::TestRestore(_) | Work::SourceTestRestore(_)) => "test-restore",
+        Some(Work::TestRestore(_)) => "test-restore",
         Some(Work::DrillRestore(_)) => "drill-restore",
         Some(Work::DrillCleanup(_)) => "drill-cleanup",
-        Some(
-            Work::Restore(_) | Work::RestoreWithOptions(_) | Work::ClusterRestore(_) | Work::SourceRestore(_),
-        ) => "restore",
+        Some(Work::Restore(_) | Work::ClusterRestore(_) | Work::SourceRestore(_)) => "restore",
         None => "job",
     }
 }

@@ -8,7 +8,6 @@ use holdfast_proto::v1::{RegisterUploadRequest, SignUploadRequest, SignUploadRes
 use holdfast_repo::pack::{FIRST_EPOCH_END, has_id};
 use holdfast_store::{DirectClient, SignedUpload, upload_checksum};
 use std::sync::Arc;
-use tonic::Code;
 
 /// Smaller packs go through the controller, because a direct upload takes several more requests.
 const DIRECT_LEN_MIN: usize = 256 * 1024;
@@ -33,8 +32,9 @@ impl GrpcRemote {
             md5: checksum.to_vec().into(),
             head: bytes.slice(..FIRST_EPOCH_END),
         };
-        let SignUploadResponse { url, headers, ca } =
-            self.retry(async |mut client| unless_unimplemented(client.sign_upload(request.clone()).await))?;
+        let SignUploadResponse { url, headers, ca } = self
+            .retry(async |mut client| client.sign_upload(request.clone()).await.map_err(from_status))?
+            .into_inner();
         if url.is_empty() {
             return Ok(false);
         }
@@ -53,19 +53,9 @@ impl GrpcRemote {
             len: request.len,
         };
         let response = self
-            .retry(async |mut client| unless_unimplemented(client.register_upload(request.clone()).await))?;
+            .retry(async |mut client| client.register_upload(request.clone()).await.map_err(from_status))?
+            .into_inner();
         direct.confirm(response.is_stored);
         Ok(response.is_stored)
-    }
-}
-
-/// Treats an older leader, which a failover may bring, as one that declines.
-fn unless_unimplemented<T: Default>(
-    outcome: Result<tonic::Response<T>, tonic::Status>,
-) -> Result<T, holdfast_core::Fault> {
-    match outcome {
-        Ok(response) => Ok(response.into_inner()),
-        Err(status) if status.code() == Code::Unimplemented => Ok(T::default()),
-        Err(status) => Err(from_status(status)),
     }
 }

@@ -24,10 +24,14 @@ const MESSAGE_MAX: usize = 1024;
 
 /// Puts the current span's context into every call.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct TraceInterceptor;
+pub struct CallMetadata;
 
-impl Interceptor for TraceInterceptor {
+impl Interceptor for CallMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.metadata_mut().insert(
+            holdfast_proto::protocol::METADATA_KEY,
+            holdfast_proto::protocol::CURRENT.into(),
+        );
         inject(request.metadata_mut());
         Ok(request)
     }

@@ -164,17 +164,6 @@ impl Report {
         }
     }
 
-    /// Returns the report as a cluster at level 2 stores it, without the fields that need level 3. The content of
-    /// `skipped` moves to `findings`.
-    #[must_use]
-    pub fn for_level_2(mut self) -> Self {
-        let others: Vec<String> = self.other_findings().cloned().collect();
-        self.findings = std::mem::take(&mut self.skipped);
-        self.findings.extend(others);
-        (self.target_time, self.snapshots) = (None, Vec::new());
-        self
-    }
-
     /// The findings that `skipped` does not repeat.
     pub fn other_findings(&self) -> impl Iterator<Item = &String> {
         let findings = self.findings.iter();
@@ -220,22 +209,6 @@ pub fn duration(millis: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_report_for_level_2_has_the_fields_of_that_level() {
-        let measure = serde_json::json!({"measured_ms": 1, "target_ms": null});
-        let stored = serde_json::json!({
-            "cluster": ClusterId([1; 16]), "plan": "p", "run": "r", "requested_by": "admin", "store": null, "started_at": "",
-            "finished_at": "", "verdict": "passed", "rto": measure, "rpo": measure, "steps": [], "findings": ["a", "b"], "trend": [],
-        });
-        let report = Report {
-            skipped: vec!["a".into()],
-            target_time: Some("then".into()),
-            findings: vec!["b".into()],
-            ..serde_json::from_value(stored.clone()).unwrap()
-        };
-        assert_eq!(serde_json::to_value(report.for_level_2()).unwrap(), stored);
-    }
 
     #[test]
     fn a_target_is_met_only_by_a_measurement_within_it() {

@@ -15,6 +15,7 @@ use crate::{
 };
 use axum::body::to_bytes;
 use holdfast_core::{ErrorKind, limits};
+use holdfast_proto::protocol;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -26,6 +27,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body, service::Routes};
 use tower::Service as _;
 use tracing::Instrument as _;
+
+/// The services that only `holdfastctl` calls with an operator's identity.
+const INTERNAL_SERVICES: [&str; 3] = [
+    "/holdfast.v1.DataService/",
+    "/holdfast.v1.StreamService/",
+    "/holdfast.v1.FailoverService/",
+];
 
 /// The only call that is allowed with a certificate outside its validity period.
 const RENEW_CALL: &str = "/holdfast.v1.AgentService/Renew";
@@ -288,6 +296,11 @@ async fn dispatch(
             "this certificate has expired or is not yet valid: it can only be used to request a new one",
             Some("the agent renews it automatically; see its log"),
         )),
+        Some(identity) if is_outdated_client(identity, &request) => Some(to_status_with(
+            ErrorKind::Unsupported,
+            "this holdfastctl is too old for the controller",
+            Some("install the holdfastctl of the controller's version"),
+        )),
         Some(identity) => match shared.authorizer.check(identity) {
             Ok(()) => shared.authorizer.check_call(identity, path).err().map(to_status),
             Err(reason) => Some(to_status_with(
@@ -320,4 +333,15 @@ async fn dispatch(
     let response = routes.call(request).await;
     slot.end_request();
     response
+}
+
+/// Whether an operator's program of an earlier version calls an internal service. `ControlService` serves every client.
+fn is_outdated_client<B>(identity: &Identity, request: &Request<B>) -> bool {
+    let number = request.headers().get(protocol::METADATA_KEY);
+    let number = number.and_then(|value| value.to_str().ok()?.parse().ok());
+    matches!(identity.role, Role::Admin | Role::User)
+        && INTERNAL_SERVICES
+            .iter()
+            .any(|service| request.uri().path().starts_with(service))
+        && number < Some(protocol::CURRENT)
 }

@@ -78,8 +78,7 @@ impl OfflineRepository {
                         content: journal_content(keys, *size, &ids).to_vec().into(),
                     });
                 }
-                // Report no paths for a snapshot that has a source kind. An older controller would back them up as
-                // files of the host.
+                // The paths of a snapshot that has a source kind are not paths on the host.
                 _ if !found.kind.is_empty() => {}
                 _ => found.paths.push(path.into_owned()),
             }

@@ -3,7 +3,7 @@
 use crate::{BlobSource, GrpcSource, RestoreOptions, Snapshot, restore, testing::*};
 use bytes::Bytes;
 use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};
-use holdfast_net::trace::TraceInterceptor;
+use holdfast_net::trace::CallMetadata;
 use holdfast_proto::v1::{self, data_service_server as server};
 use holdfast_store::Store as _;
 use std::{
@@ -233,7 +233,7 @@ impl MockController {
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
             connections.push(InterceptedService::new(
                 endpoint.connect().await.unwrap(),
-                TraceInterceptor,
+                CallMetadata,
             ));
         }
         (controller, GrpcSource::new(connections, VAULT).unwrap())

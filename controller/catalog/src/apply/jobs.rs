@@ -15,7 +15,7 @@ use crate::{
     command::{Actor, Reply},
     keys,
     kv::Read,
-    model::{Action, Job, JobOutcome, JobState, JobWork, RunStats, SessionState, SnapshotState},
+    model::{Action, Job, JobOutcome, JobState, JobWork, SessionState, SnapshotState},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
@@ -319,7 +319,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
         | JobWork::DrillRestore(_)
         | JobWork::DrillCleanup(_)
         | JobWork::RestoreSource(_) => {
-            let outcome = error_outcome(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
+            let outcome = JobOutcome::of_error(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
             end(cx, job, outcome, &reason)
         }
         JobWork::Restore(_) | JobWork::RestoreCluster(_) => {
@@ -329,7 +329,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
             end(
                 cx,
                 job,
-                error_outcome(JobState::Interrupted, ErrorKind::Interrupted, text),
+                JobOutcome::of_error(JobState::Interrupted, ErrorKind::Interrupted, text),
                 &reason,
             )
         }
@@ -348,7 +348,7 @@ fn retry_backup<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str
         return end(
             cx,
             job,
-            error_outcome(JobState::Failed, ErrorKind::Unavailable, text),
+            JobOutcome::of_error(JobState::Failed, ErrorKind::Unavailable, text),
             reason,
         );
     }
@@ -384,24 +384,9 @@ pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome
     end(
         cx,
         job,
-        error_outcome(JobState::Cancelled, ErrorKind::Interrupted, text.clone()),
+        JobOutcome::of_error(JobState::Cancelled, ErrorKind::Interrupted, text.clone()),
         &text,
     )
-}
-
-/// Builds the outcome of a job that ended without a result.
-fn error_outcome(state: JobState, kind: ErrorKind, error: String) -> JobOutcome {
-    JobOutcome {
-        state,
-        error_kind: Some(kind),
-        error,
-        snapshot: None,
-        stats: RunStats::default(),
-        limits: None,
-        findings: Vec::new(),
-        test: None,
-        cluster: None,
-    }
 }
 
 /// Returns the outcome of a backup whose session has committed a snapshot, and `None` otherwise.

@@ -55,7 +55,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MaintenanceC
 /// Records that a secondary store is being removed, so that its tombstones are kept in case it is added again.
 pub(super) fn record_store_removal<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let mut record = MaintenanceRecord::read(&*cx.txn)?;
-    // Below `level::MAINTENANCE` there is no horizon, so all versions get the same result.
+    // Below level 11, there is no horizon, so all versions get the same result.
     if record.horizon.is_some() {
         record.store_removed = Some(snapshots::now(cx)?);
         cx.txn.put(vec![keys::MAINTENANCE], &record)?;

@@ -142,7 +142,7 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
             ));
         }
         let reply = set_withdrawn(cx, name, false)?;
-        if level::adds_on_change(&*cx.txn, new)? {
+        if level::in_force(&*cx.txn)? >= level::APPLICATIONS && cx.txn.differs_by_on_change(new)? {
             sources::put(cx, name, &new.document, settings, &PolicyChange::Keep)?;
         }
         return Ok(reply);

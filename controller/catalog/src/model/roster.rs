@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, ops::Not};
 
 /// The highest cluster level that this version implements. Members at one level apply every entry identically, so any
 /// change to what `apply` stores needs a new level.
-pub const CLUSTER_LEVEL: u8 = 17;
+pub const CLUSTER_LEVEL: u8 = 18;
 /// Maximum number of voters.
 pub const VOTERS_MAX: usize = 5;
 

@@ -1,6 +1,6 @@
 //! Unresolved problems with the backups of a source.
 
-use super::{Anomalies, Incident, SourcePlan};
+use super::{Anomalies, SourcePlan};
 use holdfast_core::{JobId, UnixMillis};
 use holdfast_policy::{
     Anomaly,
@@ -46,16 +46,6 @@ impl Shortfall {
     pub fn has_missed_changes(&self) -> bool {
         let mut incidents = self.anomalies.iter().flat_map(|found| &found.incidents);
         incidents.any(|incident| incident.anomaly == Anomaly::MissedChanges)
-    }
-
-    /// Whether the record has content that a controller below cluster level 7 would drop, or could not decode.
-    pub(crate) fn needs_level_7(&self) -> bool {
-        !self.items.is_empty()
-            || self.losses.iter().any(|loss| loss.damage.is_some())
-            || self.anomalies.as_ref().is_some_and(|found| {
-                let is_zeroed = |incident: &Incident| matches!(incident.anomaly, Anomaly::Zeroed { .. });
-                found.history.has_zeros() || found.incidents.iter().any(is_zeroed)
-            })
     }
 
     /// Returns the deadline that still applies if the newest restorable snapshot has number `sequence`. Returns `None`

@@ -220,10 +220,7 @@ impl Catalog {
         command: Command,
         mut replication: Replication,
     ) -> Result<(u64, Reply)> {
-        self.require_level(command.level()).await?;
-        if self.on_behalf_of.is_some() {
-            self.require_level(level::ON_BEHALF_OF).await?;
-        }
+        self.require_level(&command).await?;
         replication.tenure = self.tenure.as_ref().map_or(0, |tenure| tenure.index);
         match &command {
             Command::RegisterPacks { .. } => tracing::debug!(target: "holdfast::phase", phase = "register"),
@@ -262,18 +259,15 @@ impl Catalog {
         }
     }
 
-    /// Checks that all members support the cluster level (compatibility version) `needed`, and records the level in the
-    /// Raft log to lock out older programs. An older controller would misread an entry of that level, so both must
-    /// happen before the entry is appended.
-    async fn require_level(&self, needed: u8) -> Result<()> {
-        if needed == level::FIRST {
-            return Ok(());
-        }
-        if let Some(refusal) = level::check(&self.view, needed)? {
+    /// Checks that all members support a command, and records the cluster level in the Raft log to lock out older programs.
+    /// An older controller would misread the entry, so both must happen before it is appended.
+    async fn require_level(&self, command: &Command) -> Result<()> {
+        if let Some(refusal) = level::check(&self.view, command)? {
             return Err(Error::Refused(refusal));
         }
+        let level = level::in_force(&self.view)?;
         let log = self.log.clone();
-        blocking(move || log.require_level(needed)).await
+        blocking(move || log.require_level(level)).await
     }
 
     /// Whether proposals are blocked because the log's disk is full.

@@ -184,8 +184,6 @@ fn start_request(plan: &Name, kind: RunKind) -> v1::StartRecoveryRunRequest {
 
 /// Starts a run and returns its ID.
 async fn start(cluster: &Cluster, request: v1::StartRecoveryRunRequest) -> Result<String> {
-    recovery::check_agents_option(cluster, &request.agents).await?;
-    recovery::require_support(cluster, request.consistent).await?;
     Ok(cluster.call(Control::start_recovery_run, &request).await?.run)
 }
 

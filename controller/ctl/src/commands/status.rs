@@ -65,7 +65,7 @@ row! {
         pub(super) jobs_failed_last_day: u64,
         pub(super) warnings: Vec<String>,
         /// The same warnings, each with its severity, title, cause and next step.
-        alerts: Vec<Alert> = Alert::all(&warnings, &severities, &explanations, broken),
+        alerts: Vec<Alert> = Alert::all(&warnings, &severities, &explanations),
         sources_tested: u64,
         sources_untested: u64,
         sources_on_one_disk: u64,
@@ -431,14 +431,6 @@ fn headline(status: &Status) -> String {
     let count = |state| status.sources_by_state.get(state).copied().unwrap_or_default();
     if status.is_all_protected() {
         return format!("everything is protected{}", status.qualification());
-    }
-    // Older controllers report no protection states.
-    if status.sources_by_state.is_empty() {
-        return format!(
-            "{} of {} with a recent backup",
-            status.sources_in_time,
-            output::count_of(status.sources, "source")
-        );
     }
     let active = status.sources.saturating_sub(count("retired"));
     if active == 0 {

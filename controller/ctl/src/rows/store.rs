@@ -125,15 +125,7 @@ impl From<Vec<v1::RulePart>> for Rule {
             shortfalls: parts
                 .iter()
                 .filter(|part| !part.is_met)
-                // Older controllers send only the name of the goal.
-                .map(|part| {
-                    if part.shortfall.is_empty() {
-                        &part.part
-                    } else {
-                        &part.shortfall
-                    }
-                    .clone()
-                })
+                .map(|part| part.shortfall.clone())
                 .collect(),
             next_step: parts
                 .iter()

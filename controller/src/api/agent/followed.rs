@@ -1,7 +1,7 @@
 //! Sends an agent the list of sources to stream continuously, and receives its reports about them.
 
 use crate::{
-    catalog::{Actor, Command, Queries as _, level, stream_gaps::StreamGaps},
+    catalog::{Actor, Command, Queries as _, stream_gaps::StreamGaps},
     error::Result,
     jobs::Hub,
     raft::Catalog,
@@ -106,7 +106,7 @@ fn gaps_command(catalog: &Catalog, agent: &Name, report: &FollowerReport) -> Res
         source.agents().any(|member| member == agent)
             && holdfast_specs::snapshots(source.kind()).has_delayed_stream
     });
-    if !is_own_delayed_stream || level::in_force(&view)? < level::STREAM_GAPS {
+    if !is_own_delayed_stream {
         return Ok(None);
     }
     // A follower saves a gap before it writes any record with a later time. Until it is streaming, it may not have

@@ -66,7 +66,7 @@ impl Control {
             .map_or(UserRole::Admin, |user| user.spec.role);
         Ok(v1::ListMembersResponse {
             caller_role: role.as_str().into(),
-            accepts_on_behalf_of: level::in_force(&view)? >= level::ON_BEHALF_OF,
+            accepts_on_behalf_of: true,
             members: if self.scope(&actor)?.is_limited() {
                 Vec::new()
             } else {

@@ -3,7 +3,7 @@
 use super::Control;
 use crate::{
     catalog::{
-        Actor, Command, Queries as _, level,
+        Actor, Command, Queries as _,
         primary::{Phase, PrimaryBucket, PrimaryChange, is_bucket},
     },
     error::{Error, Result},
@@ -58,9 +58,6 @@ impl Control {
         request: v1::MigrateStoreRequest,
     ) -> Result<v1::MigrateStoreResponse> {
         let view = self.catalog.read().await?;
-        if let Some(refusal) = level::check(&view, level::PRIMARY_BUCKET)? {
-            return Err(Error::Refused(refusal));
-        }
         let accepts_damage = request.accept_damage;
         let record = PrimaryBucket::read(&view)?.filter(|record| record.phase != Phase::Directory);
         if request.bucket.is_empty() {

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, Queries as _, Reply, keys, level,
+        Actor, CatalogView, Command, Queries as _, Reply, keys,
         recovery::{PlanRecord, RecoveryChange, RecoveryQueries as _, RunHead, history_prefix},
     },
     cluster::mirror::tail_spans::TailSpans,
@@ -96,7 +96,7 @@ impl Control {
             Ok(v1::ListRecoveryPlansResponse {
                 plans: plans.collect::<Result<_>>()?,
                 next: next_of(&page),
-                has_successors: level::in_force(&view)? >= level::APPLICATIONS,
+                has_successors: true,
             })
         })
     }

@@ -3,7 +3,7 @@
 use super::{Control, discovery::served, name_of, policies::parse_policy_change, request_id_of, unexpected};
 use crate::{
     catalog::{
-        Actor, Command, Queries as _, Reply, apply, level,
+        Actor, Command, Queries as _, Reply, apply,
         model::JobWork,
         registration::{RegistrationChange, RegistrationQueries as _, not_permitted},
     },
@@ -51,12 +51,12 @@ impl Control {
         // An existing source keeps its settings, and a successor inherits those of its original.
         if request.recovered.is_some()
             || view.source(&name)?.is_some()
-            || level::in_force(&view)? < level::INCREMENTS
+            
         {
             request.max_replay_mib = 0;
         }
         let new = new_source(name, &request, policy)?;
-        let adds_on_change = level::adds_on_change(&view, &new)?;
+        let adds_on_change = view.differs_by_on_change(&new)?;
         // A successor inherits the setting from its original.
         let has_on_change = match view.source(&new.source)?.filter(|_| request.recovered.is_none()) {
             Some(existing) => adds_on_change || existing.on_change().is_some(),

@@ -2,8 +2,8 @@
 
 use super::{Control, name_of, stores::EnteredCredentials};
 use crate::{
-    catalog::{Actor, Queries as _, level, settings::SettingsQueries as _},
-    error::{Error, Result},
+    catalog::{Actor, Queries as _, settings::SettingsQueries as _},
+    error::Result,
     policies::{Policies, default_zone},
     secrets::{SECRET_MAX, credentials_command, store_purpose},
     wire::invalid,
@@ -88,10 +88,7 @@ impl Control {
                 "the settings must not exceed {SECRET_MAX} bytes"
             )));
         }
-        match level::check(&self.catalog.view(), level::FIRST_DAY)? {
-            Some(refusal) => Err(Error::refused(refusal.kind, refusal.text)),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// The commands that enter the secrets which a takeover cannot import.

@@ -5,7 +5,6 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
         apply::CONCURRENT_ROTATION,
-        level,
         model::{MemberAction, MemberChange, NodeIdentity, SharedKeys, Source},
         paged,
         registration::{RegistrationChange, RegistrationQueries as _},
@@ -78,7 +77,7 @@ impl Control {
     ) -> Result<v1::FindClusterResponse> {
         let view = self.catalog.read().await?;
         let mut response = v1::FindClusterResponse {
-            accepts_members: level::in_force(&view)? >= level::SOURCE_MEMBERS,
+            accepts_members: true,
             ..v1::FindClusterResponse::default()
         };
         if !request.source.is_empty() {
@@ -107,7 +106,7 @@ impl Control {
                 response.sources.push(self.cluster_source(&view, &source, agent)?);
             }
         }
-        if request.reserve && response.accepts_members && response.sources.is_empty() {
+        if request.reserve && response.sources.is_empty() {
             let holder = self.reservations.acquire(agent, request.system_id);
             response.reserved_by = holder.map(|holder| holder.to_string()).unwrap_or_default();
         }

@@ -108,6 +108,7 @@ async fn serve(
     *member.stream_mirror.lock() = Some(streams);
     let start = async {
         if member.is_clustered() {
+            member.leave_unserved_level(&catalog).await?;
             take_over_store(&member, &catalog).await?;
         }
         member.update_certificate();

@@ -2,20 +2,10 @@
 //!
 //! Every member first locks older program versions out of its state. Only then is the new level proposed.
 
-use crate::{
-    blocking::blocking,
-    catalog::{
-        Actor, Queries as _,
-        model::{CLUSTER_LEVEL, RosterChange},
-    },
-    cluster::{
-        member::LocalMember,
-        network::protocol::{Report, Request},
-    },
-    error::{Error, Result},
-    raft::Catalog,
-};
-use std::sync::Arc;
+use crate::{blocking::blocking, catalog::{Actor, Queries as _, model::{CLUSTER_LEVEL, RosterChange}, level}, cluster::{member::LocalMember, network::protocol::{Report, Request}}, error::{Error, Result}, raft::Catalog};
+use std::{sync::Arc, time::Duration};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl LocalMember {
     /// Raises the cluster to this version's level, and returns the previous level.
@@ -31,6 +21,8 @@ impl LocalMember {
             .members
             .iter()
             .filter(|member| member.peer.id != self.id())
+            // Below the oldest served level, no operator can remove a failed member first.
+            .filter(|member| !member.is_failed || roster.level >= level::OLDEST_SERVED)
             .collect();
         // Check all members first, so that a refusal changes none of them.
         for member in &others {
@@ -55,6 +47,17 @@ impl LocalMember {
         let change = RosterChange::Upgrade { level: CLUSTER_LEVEL };
         self.change(catalog, actor, change).await?;
         Ok(roster.level)
+    }
+
+    /// Raises a level that this version does not serve, as soon as every member runs this version.
+    pub(crate) async fn leave_unserved_level(self: &Arc<Self>, catalog: &Catalog) -> Result<()> {
+        while level::in_force(&catalog.read().await?)? < level::OLDEST_SERVED {
+            if let Err(error) = self.upgrade(catalog, Actor::System).await {
+                tracing::error!(%error, "this cluster serves no clients until every controller runs this version");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 
     /// Durably prevents versions below `level` from opening this member's state.

@@ -13,7 +13,7 @@ use crate::{
     catalog::{
         Command, Queries as _,
         drills::{DrillChange, DrillQueries as _, OpenDrill},
-        keys, level,
+        keys,
         model::{Job, JobState},
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
@@ -187,15 +187,6 @@ fn next_action(context: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<Next
     let report = run
         .zip(view.meta()?)
         .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier_drills, now));
-    let supports_options = level::in_force(view)? >= level::DRILL_OPTIONS;
-    // Omit the fields that controllers with a lower feature level cannot store.
-    let report = report.map(|report| {
-        if supports_options {
-            report
-        } else {
-            report.for_level_2()
-        }
-    });
     Ok(NextAction::Changes(vec![DrillChange::Finish {
         plan: drill.plan.clone(),
         run: drill.run,

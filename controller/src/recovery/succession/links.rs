@@ -4,7 +4,7 @@
 
 use crate::{
     catalog::{
-        CatalogView, Command, Queries as _, keys, level,
+        CatalogView, Command, Queries as _, keys,
         model::{OriginalState, Source, Succession},
         recovery::RecoveryQueries as _,
         registration::{RegistrationChange, SuccessorChange},
@@ -25,9 +25,6 @@ pub(crate) fn changes(
     fleet: &dyn Fleet,
     retiring: Option<&Name>,
 ) -> Result<Vec<Command>> {
-    if level::in_force(view)? < level::APPLICATIONS {
-        return Ok(Vec::new());
-    }
     let mut recoveries = BTreeMap::new();
     for plan in view.recovery_plans()? {
         let found = recovered::find(view, fleet, &plan.name)?;

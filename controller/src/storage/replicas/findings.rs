@@ -1,5 +1,4 @@
-//! Keeps the findings of the admission test current, with reads only. The catalog has them for the next leader. Below
-//! `level::STORE_FINDINGS`, they are only in memory.
+//! Keeps the findings of the admission test current, with reads only. The catalog has them for the next leader.
 
 use super::{
     DAY_MS, StoreSet,
@@ -11,7 +10,6 @@ use crate::{
     catalog::{
         Queries as _, keys,
         kv::Read as _,
-        level,
         model::{ReplicaChange, StoreFindings},
     },
     error::{Error, Result},
@@ -105,7 +103,7 @@ impl StoreSet {
         self.examined.lock().retain(|id, _| ids.contains(id));
         let mut findings: StoreFindings = ids.into_iter().map(|id| (id, self.findings(id))).collect();
         findings.retain(|_, findings| !findings.is_empty());
-        if findings == self.recorded()? || level::in_force(&view)? < level::STORE_FINDINGS {
+        if findings == self.recorded()? {
             return Ok(());
         }
         self.propose_change(ReplicaChange::Findings { findings }).await

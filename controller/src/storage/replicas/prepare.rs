@@ -2,8 +2,7 @@
 
 use super::{Admitted, Candidate, Place, Role, StoreSet, blocking, placement::primary_sites};
 use crate::{
-    catalog::level,
-    error::{Error, Result},
+    error::Result,
     wire::invalid,
 };
 use holdfast_policy::StoreDocument;
@@ -35,9 +34,6 @@ impl StoreSet {
         is_dry_run: bool,
     ) -> Result<Admitted> {
         let (view, name) = (self.catalog.view(), &document.name);
-        if let Some(refusal) = level::check(&view, level::of_store(document))? {
-            return Err(Error::refused(refusal.kind, refusal.text));
-        }
         if primary_sites(&view)?.contains(&document.site) {
             return Err(invalid(format!(
                 "store {name}: site {} belongs to the primary store; choose another name, such as offsite",

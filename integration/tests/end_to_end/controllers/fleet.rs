@@ -70,6 +70,7 @@ async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsiz
     loop {
         let _: Result<(), Fault> = async {
             let hello = v1::AgentHello {
+                protocol: holdfast_proto::protocol::CURRENT,
                 signing_key: vec![1; 32].into(),
                 ..Default::default()
             };

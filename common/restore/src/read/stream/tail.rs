@@ -3,7 +3,7 @@
 
 use crate::{RestoreError, Result};
 use holdfast_core::{
-    ErrorKind, Generation, SourceRef,
+    Generation, SourceRef,
     limits::{MESSAGE_MAX, STREAM_TAIL_MAX},
 };
 use holdfast_net::{client::Connection, retry::across_failover};
@@ -62,12 +62,9 @@ pub async fn read_tail(
         generation: generation.map(|generation| generation.0),
     };
     let client = StreamServiceClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
-    match across_failover(|| receive(client.clone(), request.clone())).await {
-        Ok(tail) => Ok(tail),
-        // Controllers of earlier versions have no tails.
-        Err(fault) if fault.kind == ErrorKind::Unsupported => Ok(StreamTail::default()),
-        Err(fault) => Err(RestoreError::Fetch(fault)),
-    }
+    across_failover(|| receive(client.clone(), request.clone()))
+        .await
+        .map_err(RestoreError::Fetch)
 }
 
 async fn receive(

@@ -132,14 +132,14 @@ pub(crate) fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId
     })
 }
 
-/// Whether a schedule turns the scrub on. Below `level::MAINTENANCE` there are none, so all versions get the same result.
+/// Whether a schedule turns the scrub on. Below level 11, there are none, so all versions get the same result.
 fn starts_scrub(previous: &str, new: &str) -> bool {
     let parse = serde_json::from_str::<holdfast_policy::StoreDocument>;
     parse(new).is_ok_and(|new| new.has_scrub_schedule())
         && parse(previous).is_ok_and(|old| !old.is_scrubbed())
 }
 
-/// Deletes a store's credentials. Below `level::FIRST_DAY` there are none, so all versions get the same result.
+/// Deletes a store's credentials. Below level 4, there are none, so all versions get the same result.
 fn forget_credentials<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome<()> {
     if cx.txn.get(&credentials_key(name))?.is_some() {
         cx.txn.delete(credentials_key(name));

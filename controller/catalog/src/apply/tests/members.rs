@@ -359,16 +359,3 @@ fn a_retry_is_deduplicated_even_if_it_selects_another_member() {
     };
     assert_eq!((again.id, &again.agent), (first.id, &first.agent));
 }
-
-#[test]
-fn only_the_replication_method_needs_level_5() {
-    let mut command = put(&[]);
-    assert!(command.level() < 5);
-    if let Command::PutSource {
-        postgres: Some(spec), ..
-    } = &mut command
-    {
-        spec.method = crate::model::PostgresMethod::Replication;
-    }
-    assert_eq!(command.level(), 5);
-}

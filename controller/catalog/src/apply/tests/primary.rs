@@ -42,7 +42,7 @@ fn add_pack(world: &mut World, pack: u8, holders: &[u64]) -> bool {
 #[test]
 fn a_migration_finishes_only_if_no_object_has_missed_its_target() {
     let mut world = World::new();
-    assert_eq!(move_to_bucket().level(), 6);
+
     let to_directory = Command::Primary(PrimaryChange::MoveToDirectory {
         accepts_damage: false,
     });

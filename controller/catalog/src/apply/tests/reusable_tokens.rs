@@ -49,7 +49,7 @@ fn join() -> Command {
 #[test]
 fn only_distinct_unused_vaults_are_assigned_once() {
     let mut world = world_with_token();
-    assert_eq!(join().level(), 5);
+
     world.refused(ErrorKind::Denied, join());
     world.refused(ErrorKind::Conflict, assign(VAULT));
     world.refused(ErrorKind::Conflict, assign(NEW_VAULT));

@@ -7,11 +7,7 @@ use crate::{
     output::{self, Format, Row, columns},
 };
 use holdfast_client::row;
-use holdfast_core::{
-    Result, escape, escape_lines,
-    fault::{not_found, unsupported},
-    message,
-};
+use holdfast_core::{Result, escape, escape_lines, fault::not_found, message};
 use holdfast_net::status::from_status;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -113,11 +109,6 @@ fn print_list(required: bool, reads: bool, items: &[ApprovalRow], format: Format
 }
 
 async fn set_rule(cluster: &Cluster, required: bool, reads: bool, format: Format) -> Result<()> {
-    // An older controller would ignore `reads` and change the whole rule.
-    if reads && read_rule(cluster).await?.is_none() {
-        let text = "this controller cannot require approval for reads";
-        return Err(unsupported(text).with_hint("upgrade the controllers"));
-    }
     let request = v1::SetApprovalRuleRequest {
         request_id: request_id(),
         required,

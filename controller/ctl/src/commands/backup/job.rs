@@ -46,8 +46,6 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
     let cancelled = |state, text: String| output::report_as(&Cancelled { job, state }, format, || text);
     match response.state.as_str() {
         job_state::CANCELLED => cancelled("cancelled", format!("job {job}: cancelled\n")),
-        // Older controllers do not report the state.
-        "" => cancelled("stopping", format!("job {job}: cancellation requested\n")),
         state => Err(conflict(format!(
             "job {job} has already committed its snapshot; its state is {state}"
         ))

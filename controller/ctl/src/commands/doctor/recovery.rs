@@ -20,8 +20,6 @@ pub(super) async fn check_store(cluster: &Cluster, checks: &mut Checks) {
         .await
     {
         Ok(response) => response.into_inner(),
-        // Older controllers do not support this check.
-        Err(status) if status.code() == tonic::Code::Unimplemented => return,
         Err(status) if status.code() == tonic::Code::PermissionDenied && cluster.context.is_user() => {
             return holdfast_core::message!("note: the store was not checked: {}", status.message());
         }

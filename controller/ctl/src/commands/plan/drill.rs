@@ -44,7 +44,6 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
                 .as_deref()
                 .map(|text| crate::commands::backup::snapshot::parse_time_option("--at", text))
                 .transpose()?;
-            crate::recovery::require_support(cluster, consistency.consistent).await?;
             let backup = backup.as_deref().unwrap_or_default();
             let run = drills::start(cluster, &name, at, backup, agents, consistency.consistent).await?;
             drill(cluster, &name, &run, detach, output.output).await

@@ -105,12 +105,6 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
 
 /// Has the controllers record the successors. Returns which sources the plan restores from now on.
 async fn follow(cluster: &Cluster, plan: &Name, retire: bool) -> Result<String> {
-    if !recovery::has_successors(cluster).await? {
-        return Ok(
-            "Warning: below cluster level 7, the plan still restores the original sources; change it.\n"
-                .into(),
-        );
-    }
     let request = v1::ControlRecoveryRunRequest {
         request_id: request_id(),
         run: plan.to_string(),

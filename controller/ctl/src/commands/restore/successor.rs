@@ -55,13 +55,8 @@ pub(super) async fn find(
     let at = at.map_or(0, |at| at.max(1));
     let request = v1::FindSuccessorRequest { source, group, at };
     let response = match cluster.call(Control::find_successor, &request).await {
-        // An older controller records no successors, and the restore itself reports a source that it cannot read.
-        Err(error)
-            if matches!(
-                error.kind,
-                ErrorKind::Unsupported | ErrorKind::NotFound | ErrorKind::Denied
-            ) =>
-        {
+        // The restore itself reports a source that it cannot read.
+        Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => {
             return Ok(None);
         }
         response => response?,

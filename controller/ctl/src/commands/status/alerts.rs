@@ -36,24 +36,18 @@ row! {
 }
 
 impl Alert {
-    /// Combines each warning with its severity and its explanation. Older controllers send no severities; the first
-    /// `broken` warnings are then critical.
+    /// Combines each warning with its severity and its explanation.
     pub(super) fn all(
         warnings: &[String],
         severities: &[String],
         explanations: &[v1::WarningExplanation],
-        broken: u64,
     ) -> Vec<Self> {
-        let alert = |(index, text): (usize, &String)| Self {
-            severity: match severities.get(index) {
-                Some(severity) => severity.clone(),
-                None if (index as u64) < broken => CRITICAL.into(),
-                None => WARNING.into(),
-            },
+        let alert = |(index, (text, severity)): (usize, (&String, &String))| Self {
+            severity: severity.clone(),
             text: text.clone(),
             explanation: explanations.get(index).cloned().map(Explanation::from),
         };
-        warnings.iter().enumerate().map(alert).collect()
+        warnings.iter().zip(severities).enumerate().map(alert).collect()
     }
 
     /// The alert for a certificate that has a problem.

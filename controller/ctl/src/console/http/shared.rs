@@ -11,7 +11,7 @@ use crate::{
 use axum::http::{HeaderMap, HeaderName, header};
 use holdfast_core::{
     ErrorKind, Fault, Result,
-    fault::{conflict, denied, invalid, unsupported},
+    fault::{denied, invalid, unsupported},
 };
 use holdfast_proto::{PERSON_NAME_MAX, is_person_name, v1};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
@@ -137,13 +137,6 @@ async fn check_credentials(cluster: &Cluster, has_operators: bool) -> Result<Str
     if has_operators && role != "operator" {
         let text = format!("--operator-group needs the role operator, but {actor} has the role {role}");
         return Err(denied(text).with_hint(CREATE_USER));
-    }
-    if has_operators && !answer.accepts_on_behalf_of {
-        let text =
-            "--operator-group needs a higher cluster level, so that the audit log can name each person";
-        return Err(
-            conflict(text).with_hint("upgrade all controllers, then run: holdfastctl cluster upgrade")
-        );
     }
     Ok(role)
 }

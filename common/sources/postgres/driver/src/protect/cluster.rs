@@ -49,7 +49,7 @@ pub(super) struct Cluster {
     /// The address from which a standby receives WAL.
     upstream: String,
     system_id: u64,
-    /// Whether the controllers let hosts join a source.
+    /// Whether this host may join a source.
     pub accepts_members: bool,
     /// The source to which the server belongs, if it exists.
     pub found: Option<Candidate>,
@@ -145,7 +145,7 @@ impl Cluster {
     /// Explains what the other nodes of a replicated cluster need.
     pub async fn add_notes(&self, plan: &mut Plan<'_>, admin: &Admin) -> Result<()> {
         if !self.accepts_members {
-            plan.note("Protection ends at a failover. For the nodes to share this source, upgrade the controllers, run `holdfastctl cluster upgrade`, and repeat this command on every node.");
+            plan.note("Protection ends at a failover. For the nodes to share this source, run `holdfastctl agent allow-protect` for each, and repeat this command on every node.");
             return Ok(());
         }
         plan.note("Run this command on every node of the cluster, so that the source follows the primary.");

@@ -174,7 +174,7 @@ pub(super) fn period_of(row: &SnapshotRow) -> Period {
     }
 }
 
-/// The time before which a snapshot of files has every change. An older controller does not report it.
+/// The time before which a snapshot of files has every change.
 pub(super) fn complete_until(row: &SnapshotRow) -> UnixMillis {
     match row.findings.complete_until {
         0 => period_of(row).earliest,
