@@ -9,7 +9,7 @@ mod projection;
 
 pub(crate) use ledger::record_start;
 
-use holdfast_core::{Result, fault};
+use holdfast_core::{Code, Result, fault};
 use holdfast_driver_postgres::{
     config::standby,
     jobs::standby::{self, promote},
@@ -60,5 +60,5 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
             ));
         }
     };
-    Ok(succeeded(sources::findings("result", vec![summary])))
+    Ok(succeeded(sources::findings(Code::Result, vec![summary])))
 }

@@ -29,6 +29,7 @@ pub fn check(config: &Config) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kinds::load_config;
 
     #[test]
     fn check_fails_before_the_agent_has_joined() {

@@ -13,7 +13,7 @@ use crate::{
     restore::{history, service::RestoreService, test_restore},
 };
 use dispatch::{execute, source_of};
-use holdfast_core::{ErrorKind, JobId, SourceRef, fault};
+use holdfast_core::{Code, ErrorKind, JobId, SourceRef, fault};
 use holdfast_driver_postgres::jobs::standby::monitor::Standbys;
 use holdfast_engine::job_context::JobContext;
 use holdfast_engine::{
@@ -458,7 +458,7 @@ impl Jobs {
         let mut result = execute(context, offer, self.source_lock(offer)).await;
         result
             .findings
-            .extend(sources::findings("warning", Vec::from_iter(warning)));
+            .extend(sources::findings(Code::Warning, Vec::from_iter(warning)));
         // Read the limits after the job has run, so that the result shows their final values.
         JobResult {
             limits: Some(context.limits.in_force()),

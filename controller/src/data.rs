@@ -447,7 +447,7 @@ impl DataService for Data {
         // Journal pages have no snapshot record.
         if request.marks_in_use && response.snapshot.is_some() {
             respond(self.mark_in_use(&request.snapshot).await)?;
-response.is_marked_in_use = true;
+            response.is_marked_in_use = true;
         }
         Ok(Response::new(response))
     }

@@ -131,11 +131,11 @@ impl LeaderTerm {
 
     /// Records when a duty's next round is due, so that restarts cannot postpone it.
     pub(crate) async fn schedule_round(&self, duty: &str, at: UnixMillis) -> Result<()> {
-                    self.propose(Command::Maintenance(MaintenanceChange::Schedule {
-                task: duty.into(),
-                at,
-            }))
-            .await?;
+        self.propose(Command::Maintenance(MaintenanceChange::Schedule {
+            task: duty.into(),
+            at,
+        }))
+        .await?;
         Ok(())
     }
 

@@ -42,7 +42,7 @@ pub use span_cache::SpanCache;
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{Job, JobState, JobWork},
+        model::{Job, JobState},
         paged,
     },
     cluster::{LocalMember, mirror::tail_spans::TailSpans},
@@ -93,6 +93,11 @@ pub struct Concern {
 }
 
 impl Concern {
+    /// Identifies the kind of problem.
+    pub fn code(&self) -> &'static str {
+        self.kind.code
+    }
+
     fn new(kind: Kind, key: impl Into<String>, subject: impl Into<String>, text: impl Into<String>) -> Self {
         Self {
             key: key.into(),
@@ -335,7 +340,7 @@ impl Health {
         report
             .concerns
             .extend(members::concerns(&view, &self.member, now)?);
-        
+
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         self.check_leftovers(&view, scope, &mut report.concerns)?;
         standbys::add(&view, &*self.fleet, scope, &mut report)?;
@@ -386,12 +391,7 @@ fn count_agents(view: &CatalogView, scope: &Scope, counts: &mut Counts) -> Resul
 fn failed_jobs(view: &CatalogView, scope: &Scope, now: UnixMillis) -> Result<u64> {
     let mut count = 0;
     for_jobs_of_last_day(view, now, |job| {
-        let is_dry_run = match &job.work {
-            JobWork::Restore(spec) => spec.options.as_ref().is_some_and(|options| options.dry_run),
-            JobWork::RestoreSource(spec) => spec.dry_run,
-            _ => false,
-        };
-        if !is_dry_run && matches!(job.state, JobState::Failed | JobState::Interrupted) {
+        if !job.work.is_dry_run() && matches!(job.state, JobState::Failed | JobState::Interrupted) {
             count += u64::from(scope.has_source(&job.source)?);
         }
         Ok(())

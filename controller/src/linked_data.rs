@@ -5,7 +5,7 @@ use crate::{
     catalog::{CatalogView, Queries as _, model::Source, registration::RegistrationQueries as _},
     error::Result,
 };
-use holdfast_policy::selection::LINK_TARGET;
+use holdfast_job::stored::PathProblem;
 use holdfast_proto::v1::DiscoveredItem;
 use std::path::Path;
 
@@ -15,9 +15,9 @@ pub(crate) fn uncovered_targets(view: &CatalogView, source: &Source) -> Result<V
     let Some(mut latest) = latest.map(|id| view.snapshot(id)).transpose()?.flatten() else {
         return Ok(Vec::new());
     };
-    latest
-        .left_out
-        .retain(|entry| entry.reason.starts_with(LINK_TARGET) && entry.path.starts_with(b"/"));
+    latest.left_out.retain(|entry| {
+        PathProblem::of(&entry.reason) == PathProblem::LinkTarget && entry.path.starts_with(b"/")
+    });
     if latest.left_out.is_empty() || !is_served(view, source)? {
         return Ok(Vec::new());
     }

@@ -12,8 +12,6 @@ use std::collections::BTreeSet;
 
 /// Replaces the name of a source in another vault.
 const HIDDEN_SOURCE: &str = "other-vault/hidden";
-/// The end of the error for an object that a limited user cannot see.
-pub(crate) const OUT_OF_SCOPE: &str = "in your vaults";
 
 /// The actor that a client certificate identifies.
 pub(crate) fn actor_of(identity: &Identity) -> Actor {
@@ -114,7 +112,7 @@ impl Scope {
         if is_visible || !self.is_limited() {
             return Ok(());
         }
-        Err(Error::not_found(format!("there is no {object} {OUT_OF_SCOPE}")))
+        Err(Error::OutOfScope(object.to_string()))
     }
 
     /// Returns a function that removes the names of other vaults' sources from a text. Policies are shared between

@@ -32,15 +32,15 @@ pub use test_restore::{
 
 use crate::{
     catalog::model::{
-        Agent, Audit, CheckFinding, FilesSpec, Job, JobOutcome, JobState, JobWork, LimitsInForce,
-        PostgresMethod, PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
+        Agent, Audit, FilesSpec, Finding, Job, JobOutcome, JobState, JobWork, LimitsInForce, PostgresMethod,
+        PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
     },
     error::{Error, Result},
     wire::journal::journal_to_wire,
 };
-use holdfast_core::{HostLimits, IdError, NameError, SourceRef, count_of, limits};
+use holdfast_core::{Code, HostLimits, IdError, NameError, SourceRef, count_of, limits};
+use holdfast_job::undo::Undo;
 use holdfast_net::host_limits;
-use holdfast_proto::undo;
 use holdfast_proto::v1;
 
 /// Maximum length of a duration in text form.
@@ -249,40 +249,33 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         JobWork::RestoreCluster(spec) => Some(spec.snapshot),
         JobWork::RestoreSource(spec) => Some(spec.snapshot),
         JobWork::DrillRestore(spec) => Some(spec.snapshot),
-        JobWork::Backup | JobWork::Check | JobWork::DrillCleanup(_) => None,
-    };
-    let kind = match &job.work {
-        JobWork::Action(_) => "action",
-        JobWork::Backup => "backup",
-        JobWork::Restore(_) | JobWork::RestoreCluster(_) | JobWork::RestoreSource(_) => "restore",
-        JobWork::Check => "check",
-        JobWork::TestRestore(_) => "test-restore",
-        JobWork::DrillRestore(_) => "drill-restore",
-        JobWork::DrillCleanup(_) => "drill-cleanup",
+        JobWork::Undo(Undo::Files { deletion, .. }) => Some(deletion.snapshots[0]),
+        JobWork::Backup | JobWork::Check | JobWork::DrillCleanup(_) | JobWork::Undo(_) => None,
     };
     let outcome = job.outcome.as_ref();
     let snapshot = outcome.and_then(|outcome| outcome.snapshot).or(restored_snapshot);
     convert!(job, Job { .. } => v1::Job {
-        id, agent, attempt, created_at, started_at, finished_at, requested_by;
-        kind: kind.into(),
-        source: Some(wire_ref(&job.source)),
-        state: job.state.as_str().into(),
-        error_kind: outcome
-            .and_then(|o| o.error_kind)
-            .map_or_else(String::new, |kind| kind.as_str().into()),
-        error: outcome.map_or_else(String::new, |outcome| job_error(job, outcome)),
-        snapshot: snapshot.convert(),
-        stats: outcome.map(|JobOutcome { stats, .. }| wire_stats(stats)),
-        limits: match outcome {
-            Some(outcome) => outcome.limits.as_ref().map(wire_limits_in_force),
-            None => progress.and_then(|progress| progress.limits.clone()),
-        },
-        findings: outcome.map_or_else(Vec::new, |outcome| {
-            outcome.findings.iter().cloned().map(Into::into).collect()
-        }),
-        test: outcome.and_then(|outcome| outcome.test.as_deref().map(wire_test_report)),
-        cluster: outcome.and_then(|outcome| outcome.cluster.as_deref().map(wire_cluster_report)),
-    })
+            id, agent, attempt, created_at, started_at, finished_at, requested_by;
+            kind: job.work.kind().into(),
+    work: job.work.name().into(),
+            source: Some(wire_ref(&job.source)),
+            state: job.state.as_str().into(),
+            error_kind: outcome
+                .and_then(|o| o.error_kind)
+                .map_or_else(String::new, |kind| kind.as_str().into()),
+            error: outcome.map_or_else(String::new, |outcome| job_error(job, outcome)),
+            snapshot: snapshot.convert(),
+            stats: outcome.map(|JobOutcome { stats, .. }| wire_stats(stats)),
+            limits: match outcome {
+                Some(outcome) => outcome.limits.as_ref().map(wire_limits_in_force),
+                None => progress.and_then(|progress| progress.limits.clone()),
+            },
+            findings: outcome.map_or_else(Vec::new, |outcome| {
+                outcome.findings.iter().cloned().map(Into::into).collect()
+            }),
+            test: outcome.and_then(|outcome| outcome.test.as_deref().map(wire_test_report)),
+            cluster: outcome.and_then(|outcome| outcome.cluster.as_deref().map(wire_cluster_report)),
+        })
 }
 
 /// The error text to show for a job. The text that `apply` stores in the catalog must not change within a cluster
@@ -296,17 +289,15 @@ fn job_error(job: &Job, outcome: &JobOutcome) -> String {
 }
 
 /// Converts a finding that an agent reports, truncating its texts.
-pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
+pub fn check_finding(wire: v1::CheckFinding) -> Finding {
+    let Finding { what, why, fix, code } = wire.into();
+    let is_report = code == Some(Code::UndoReport) && why.len() <= holdfast_job::undo::REPORT_MAX;
     let truncate = |text| truncate_chars(text, FINDING_TEXT_MAX);
-    let v1::CheckFinding { what, why, fix } = wire;
-    CheckFinding {
-        why: if what == undo::REPORT_FINDING && why.len() <= undo::REPORT_MAX {
-            why
-        } else {
-            truncate(why)
-        },
+    Finding {
         what: truncate(what),
+        why: if is_report { why } else { truncate(why) },
         fix: truncate(fix),
+        code,
     }
 }
 

@@ -3,10 +3,10 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+mod finding;
 pub mod node_role;
 pub mod protocol;
 mod states;
-pub mod undo;
 
 pub use states::{group_run_state, job_state};
 

@@ -14,7 +14,7 @@ use super::{
     projection::{Overlap, Projection},
 };
 use crate::restore::{by_kind, consent::Consent, job};
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SnapshotId, fault};
+use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, SnapshotId, fault};
 use holdfast_driver_postgres::{
     config::standby,
     jobs::{
@@ -30,26 +30,18 @@ use holdfast_engine::{
     restore_job::{self, OpenSnapshot, allowed_targets, check_target},
     sources::finding,
 };
-use holdfast_policy::{
-    RestoreStep,
-    host_recovery::{COMMANDS, STOP},
-};
+use holdfast_job::stored::{self, STEP_OBSTACLE, STEP_WARNING};
+use holdfast_policy::host_recovery::{COMMANDS, STOP};
 use holdfast_process::RunAs;
 use holdfast_proto::v1::{
     ActionWork, BuildStandbyAction, CheckFinding, ClusterRestoreSpec, JobResult, RestoreSpec,
     SourceRestoreSpec, StepRequirement, action_work::Action, step_requirement::Work,
 };
-use holdfast_restore::{
-    Owners, RestoreError, Snapshot,
-    endpoint::Endpoint,
-    restorer::{ABSENT_DIR, TRIAL_WARNING},
-};
+use holdfast_restore::{Owners, RestoreError, Snapshot, endpoint::Endpoint, restorer::ABSENT_DIR};
 use std::{collections::BTreeSet, path::Path};
 
 /// Maximum number of findings that the catalog keeps for a job.
 const FINDINGS_MAX: usize = 16;
-/// Precedes the step's name in a finding that does not block the plan.
-const WARNING_PREFIX: &str = "warning: ";
 
 /// Returns one finding for each step that could not run. `steps` are in the plan's order.
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
@@ -81,8 +73,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 // If the dry run with an empty target failed with the same error, the target's content is not the
                 // cause. Report the error once, as a failure rather than an obstacle.
                 preflight.obstacles.retain(|obstacle| *obstacle != text);
-                // By convention, a message has the form "problem; remedy".
-                let (why, fix) = text.split_once("; ").unwrap_or((text.as_str(), ""));
+                let (why, fix) = stored::split_remedy(&text);
                 findings.push(finding(step.step.clone(), why, fix));
                 // Without the consent to a recovery, every restore would only report a forbidden target.
                 if step.step == STOP && preflight.recovery.is_none() {
@@ -90,18 +81,15 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 }
             }
         }
-        // Obstacles are marked with a prefix, because only the controller knows whether an earlier step may remove
-        // them. An older controller shows them as warnings.
-        findings.extend(preflight.obstacles.drain(..).map(|why| CheckFinding {
-            what: format!("{WARNING_PREFIX}{}", step.step),
-            why: format!("{}{why}", RestoreStep::OBSTACLE_PREFIX),
-            fix: String::new(),
-        }));
+        // Only the controller knows whether an earlier step may remove an obstacle.
+        let subject = format!("{STEP_WARNING}{}", step.step);
+        let obstacles = preflight
+            .obstacles
+            .drain(..)
+            .map(|why| format!("{STEP_OBSTACLE}{why}"));
+        findings.extend(obstacles.map(|why| CheckFinding::about(Code::StepObstacle, &subject, why)));
         warnings.extend(
-            preflight
-                .warnings
-                .drain(..)
-                .map(|why| finding(format!("{WARNING_PREFIX}{}", step.step), why, "")),
+            (preflight.warnings.drain(..)).map(|why| CheckFinding::about(Code::StepWarning, &subject, why)),
         );
     }
     Ok(succeeded(limit_findings(findings, warnings)))
@@ -113,11 +101,14 @@ fn limit_findings(mut findings: Vec<CheckFinding>, mut warnings: Vec<CheckFindin
     findings.extend(warnings);
     if findings.len() > FINDINGS_MAX {
         let omitted = findings.split_off(FINDINGS_MAX - 1).len();
-        findings.push(CheckFinding {
-            what: "(others)".into(),
-            why: format!("{omitted} more steps have problems"),
-            fix: "correct the listed ones and check again".into(),
-        });
+        findings.push(
+            CheckFinding::about(
+                Code::Problem,
+                "(others)",
+                format!("{omitted} more steps have problems"),
+            )
+            .with_fix("correct the listed ones and check again"),
+        );
     }
     findings
 }
@@ -210,7 +201,7 @@ impl Preflight<'_> {
             outcome = require_complete(job::execute(context, source, &dry_spec).await);
         }
         let findings = outcome?.findings.into_iter();
-        let extra = findings.filter(|finding| finding.what == job::EXTRA_PATHS);
+        let extra = findings.filter(|finding| finding.code() == Code::ExtraPaths);
         self.warnings
             .extend(extra.map(|finding| format!("{}; {}", finding.why, finding.fix)));
         self.projection.add_files(&snapshot, spec);
@@ -233,9 +224,11 @@ impl Preflight<'_> {
             dry_spec.no_space_check = true;
             outcome = by_kind::execute(context, source, &dry_spec).await;
         }
-        let notes = outcome?.findings.into_iter().map(|note| note.why);
-        self.warnings
-            .extend(notes.filter(|note| note.starts_with(TRIAL_WARNING)));
+        let notes = outcome?
+            .findings
+            .into_iter()
+            .filter(|note| note.code() == Code::TrialWarning);
+        self.warnings.extend(notes.map(|note| note.why));
         self.projection.add(dir);
         self.projection
             .reserve(dir, if spec.no_space_check { 0 } else { bytes })
@@ -250,9 +243,8 @@ impl Preflight<'_> {
         };
         match by_kind::execute(context, &snapshot.root().clear.source, &dry_spec).await {
             Ok(result) => {
-                // Notes that only list the planned changes are not warnings.
                 let notes = result.findings.into_iter();
-                let notes = notes.filter(|note| note.what == "note" && !note.why.starts_with("would "));
+                let notes = notes.filter(|note| note.code() == Code::Note);
                 self.warnings.extend(notes.map(|note| note.why));
             }
             // An earlier step may start or prepare the server, but it repairs neither `agent.toml` nor the snapshot.

@@ -2,7 +2,8 @@
 
 use crate::kinds;
 use holdfast_core::{
-    ChunkId, ErrorKind, Fault, HasKind as _, Name, Result, SnapshotId, SourceRef, UnixMillis, fault, limits,
+    ChunkId, Code, ErrorKind, Fault, HasKind as _, Name, Result, SnapshotId, SourceRef, UnixMillis, fault,
+    limits,
 };
 use holdfast_driver_files::source::live::changed_files_note;
 use holdfast_engine::{
@@ -203,7 +204,7 @@ pub async fn check(context: &JobContext, source: &SourceRef, work: &CheckWork) -
         findings.extend(hooks.check());
         if hooks.has_snapshots() {
             let untried = "not tried: creating and reading the file system snapshots of `read_from`";
-            findings.extend(sources::findings("note", vec![untried.into()]));
+            findings.extend(sources::findings(Code::Note, vec![untried.into()]));
         }
     }
     Ok(succeeded(findings))

@@ -3,16 +3,19 @@
 use super::{backup, low_priority};
 use crate::{
     actions,
-    restore::{by_kind, host, job, test_restore},
+    restore::{by_kind, host, job, test_restore, undo},
 };
-use holdfast_core::{Result, SourceRef, fault};
+use holdfast_core::{Code, Fault, Result, SourceRef, fault};
 use holdfast_driver_postgres::jobs::cluster;
 use holdfast_engine::{
+    config::drop_in::DEFAULT_CONFIG,
     job_context::{JobContext, failed, or_interruption},
+    running::RunningAgent,
     sources::{self, Work},
 };
-use holdfast_proto::v1::{BackupWork, JobOffer, JobResult, job_offer};
-use std::sync::Arc;
+use holdfast_proto::v1::{BackupWork, CheckFinding, JobOffer, JobResult, job_offer};
+use holdfast_restore::{RestoreError, shown};
+use std::{path::Path, sync::Arc};
 
 /// Runs a job in this process. A backup holds `source_lock` while it runs.
 pub(super) async fn execute(
@@ -38,6 +41,7 @@ pub(super) async fn execute(
             tracing::warn!(%error, "job failed");
             JobResult {
                 stats: Some(context.stats.snapshot()),
+                findings: Vec::from_iter(failure_finding(context, &error)),
                 ..failed(&error)
             }
         }
@@ -67,6 +71,7 @@ async fn dispatch(
             cluster::run(context, &source_of(offer)?, spec, offer.may_start_privately).await
         }
         Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
+        Some(Kind::Undo(work)) => Box::pin(undo::run(context, &source_of(offer)?, work)).await,
         Some(Kind::DrillRestore(work)) => test_restore::drill::run(context, &source_of(offer)?, work).await,
         Some(Kind::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
         Some(Kind::Action(work)) => actions::run(context, work).await,
@@ -88,8 +93,8 @@ fn backup_result(outcome: backup::BackupOutcome) -> JobResult {
         state: if outcome.partial { "partial" } else { "succeeded" }.into(),
         snapshot: outcome.snapshot.as_bytes().to_vec().into(),
         stats: Some(outcome.stats),
-        findings: sources::findings("warning", outcome.warnings)
-            .chain(sources::findings("note", outcome.notes))
+        findings: sources::findings(Code::Warning, outcome.warnings)
+            .chain(sources::findings(Code::Note, outcome.notes))
             .collect(),
         ..JobResult::default()
     }
@@ -111,4 +116,21 @@ pub(super) fn source_of(offer: &JobOffer) -> Result<SourceRef> {
         agent: parse(&source.agent)?,
         source: parse(&source.source)?,
     })
+}
+
+/// Reports the failures for which `holdfastctl` gives its own advice.
+fn failure_finding(context: &JobContext, error: &Fault) -> Option<CheckFinding> {
+    let (code, subject) = match error.downcast()? {
+        RestoreError::NoSuchPath(path) => (Code::NoSuchPath, shown(path)),
+        RestoreError::NotAllowed { .. } => {
+            let config = RunningAgent::find(&context.config.state_dir).map(|agent| agent.config);
+            let config = config.filter(|config| config != Path::new(DEFAULT_CONFIG));
+            (
+                Code::NotRestoreTarget,
+                config.unwrap_or_default().display().to_string(),
+            )
+        }
+        _ => return None,
+    };
+    Some(CheckFinding::about(code, subject, &error.message))
 }

@@ -228,6 +228,7 @@ async fn report_progress(context: &JobContext, updates: &mpsc::Sender<job_update
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::ErrorKind;
 
     fn foreign_request(offer: Option<JobOffer>) -> JobRequest {
         JobRequest {

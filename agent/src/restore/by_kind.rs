@@ -1,10 +1,7 @@
 //! The restore job for source kinds that have their own restorer.
 
-use crate::{
-    kinds,
-    restore::{replay, undo},
-};
-use holdfast_core::{Result, SourceRef, fault};
+use crate::{kinds, restore::replay};
+use holdfast_core::{Code, Result, SourceRef, fault};
 use holdfast_driver_dump::logical;
 use holdfast_engine::{
     blocking::blocking,
@@ -13,11 +10,10 @@ use holdfast_engine::{
     restore_job, sources,
     test_restore::scratch::Scratch,
 };
-use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
+use holdfast_proto::v1::{CheckFinding, JobResult, RunStats, SourceRestoreSpec};
 use holdfast_restore::{
     Progress, RestoreOptions,
     restorer::{self, Report},
-    undo::files::Request,
 };
 use std::{path::PathBuf, sync::Arc};
 
@@ -29,10 +25,7 @@ pub(crate) async fn run(
     spec: &SourceRestoreSpec,
 ) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
-    match spec.target.strip_prefix(holdfast_proto::undo::TARGET_PREFIX) {
-        Some(options) => Box::pin(undo::server::run(context, source, spec, options)).await,
-        None => execute(context, source, spec).await,
-    }
+    execute(context, source, spec).await
 }
 
 /// Like [`run`], but usable within any job. The check of a recovery plan calls it with `dry_run`.
@@ -41,9 +34,6 @@ pub(crate) async fn execute(
     source: &SourceRef,
     spec: &SourceRestoreSpec,
 ) -> Result<JobResult> {
-    if let Some(request) = Request::of(&spec.options) {
-        return undo::files::run(context, source, spec, &request).await;
-    }
     let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
     let allowed = server.is_none().then(|| restore_job::allowed_targets(context));
     if let Some(allowed) = &allowed {
@@ -123,9 +113,15 @@ fn succeeded(spec: &SourceRestoreSpec, progress: &Progress, report: Report) -> J
             bytes: progress.bytes().0,
             ..RunStats::default()
         }),
-        findings: sources::findings("result", vec![report.summary])
+        findings: sources::findings(Code::Result, vec![report.summary])
             .chain(recovery_point)
-            .chain(sources::findings("note", report.notes))
+            .chain(sources::findings(Code::Note, report.notes))
+            .chain(
+                report
+                    .coded_notes
+                    .into_iter()
+                    .map(|(code, text)| CheckFinding::new(code, text)),
+            )
             .collect(),
         ..JobResult::default()
     }

@@ -4,20 +4,15 @@
 //! A restore may run in the restore service, which reports its paths and volumes as findings. The agent records them,
 //! and removes them from the result.
 
-use holdfast_core::{Result, fault};
+use holdfast_core::{Code, Result, fault};
 use holdfast_driver_volumes::restore::RecordedSelection;
-use holdfast_engine::{
-    blocking::blocking,
-    job_context::JobContext,
-    restore::{RESTORED_ITEM, RESTORED_SELECTION},
-    sources,
-};
+use holdfast_engine::{blocking::blocking, job_context::JobContext, sources};
 use holdfast_net::durable;
 use holdfast_proto::{
     job_state,
     v1::{CheckFinding, JobOffer, JobResult, RestoreSpec, job_offer::Work},
 };
-use holdfast_restore::{Snapshot, undo::files::Request};
+use holdfast_restore::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -57,21 +52,15 @@ pub(crate) fn read(state_dir: &Path) -> Result<Vec<Restored>> {
 
 /// Records a job if it is a restore that has changed its target.
 pub(crate) async fn record(context: &JobContext, offer: &JobOffer, mut result: JobResult) -> JobResult {
-    let mut take = |label: &str| -> Vec<String> {
-        let taken = result.findings.extract_if(.., |finding| finding.what == label);
+    let mut take = |code: Code| -> Vec<String> {
+        let taken = result.findings.extract_if(.., |finding| finding.code() == code);
         taken.map(|finding| finding.why).collect()
     };
-    let (mut items, selection) = (take(RESTORED_ITEM), take(RESTORED_SELECTION).pop());
+    let (mut items, selection) = (take(Code::RestoredItem), take(Code::RestoredSelection).pop());
     let target = match &offer.work {
         Some(Work::Restore(spec)) if !items.is_empty() => &spec.target,
         Some(Work::ClusterRestore(spec)) => &spec.target,
-        // An undo restores only a part of its target.
-        Some(Work::SourceRestore(spec)) if spec.target.starts_with(holdfast_proto::undo::TARGET_PREFIX) => {
-            return result;
-        }
-        Some(Work::SourceRestore(spec)) if !spec.dry_run && Request::of(&spec.options).is_none() => {
-            &spec.target
-        }
+        Some(Work::SourceRestore(spec)) if !spec.dry_run => &spec.target,
         _ => return result,
     };
     let Some(source) = offer
@@ -133,7 +122,7 @@ pub(super) fn paths(snapshot: &Snapshot, spec: &RestoreSpec) -> Vec<CheckFinding
 }
 
 fn items(names: Vec<String>) -> Vec<CheckFinding> {
-    sources::findings(RESTORED_ITEM, names).collect()
+    sources::findings(Code::RestoredItem, names).collect()
 }
 
 /// The deeper of two paths, if one contains the other.

@@ -12,15 +12,14 @@ use super::{
     by_kind,
     consent::{Consent, Stage},
 };
-use holdfast_core::{Result, SourceRef, fault, format_size};
+use holdfast_core::{Code, Result, SourceRef, fault, format_size};
 use holdfast_driver_postgres::jobs::cluster;
 use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase},
     restore_job::{self, RECOVERED_DIRS},
-    sources::finding,
 };
-use holdfast_proto::v1::{JobOffer, JobResult, RestoreSpec, job_offer::Work};
+use holdfast_proto::v1::{CheckFinding, JobOffer, JobResult, RestoreSpec, job_offer::Work};
 use rustix::fs::{Mode, OFlags, fchmod, openat};
 use std::{fs::File, path::Path};
 
@@ -84,15 +83,10 @@ pub(crate) async fn run(
         _ => return Ok(None),
     };
     // The later steps make this advice obsolete.
-    let obsolete = [
-        "no server was started",
-        "the server uses the current",
-        "the original server's configuration is now",
-    ];
+    result.findings.retain(|found| found.code() != Code::ManualStart);
     result
         .findings
-        .retain(|found| !obsolete.iter().any(|start| found.why.starts_with(start)));
-    result.findings.extend(note.map(|note| finding("note", note, "")));
+        .extend(note.map(|note| CheckFinding::new(Code::Note, note)));
     Ok(Some(result))
 }
 

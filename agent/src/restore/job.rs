@@ -1,17 +1,14 @@
 //! The restore job, which restores files into a directory that `agent.toml` allows.
 
 use crate::kinds;
-use holdfast_core::{Fault, Result, SourceRef, count_of};
+use holdfast_core::{Code, Result, SourceRef, count_of};
 use holdfast_engine::{
-    config::drop_in::DEFAULT_CONFIG,
     job_context::{JobContext, Phase},
     restore::{describe_problems, privileges_finding},
     restore_job::{
         allowed_targets, check_target, completed_result, open, options, restore_stats, snapshot_id,
         track_progress,
     },
-    running::RunningAgent,
-    sources::finding,
 };
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec};
 use holdfast_restore::{
@@ -20,8 +17,6 @@ use holdfast_restore::{
 };
 use std::{path::Path, sync::Arc};
 
-/// The label of the finding about paths that the target has and the snapshot lacks.
-pub(crate) const EXTRA_PATHS: &str = "extra";
 /// Maximum number of paths listed in each section of the restore plan. The controllers can see these paths.
 const LISTED_PATHS_MAX: usize = 5;
 
@@ -47,7 +42,7 @@ pub(crate) async fn execute(
     } = spec;
     let requested = requested.clone().unwrap_or_default();
     let (target, allowed) = (Path::new(target), allowed_targets(context));
-    check_target(target, &allowed).map_err(|error| with_config_path(error, context))?;
+    check_target(target, &allowed)?;
     let id = snapshot_id(id_bytes)?;
     let opened = open(context, id).await?;
     opened.check_source(source)?;
@@ -122,11 +117,10 @@ async fn describe_extra_paths(
             format!("the target could not be searched for paths that are not in the snapshot: {error}")
         }
     };
-    Some(CheckFinding {
-        what: EXTRA_PATHS.into(),
-        why,
-        fix: "delete any that are outdated, or restore into an empty directory".into(),
-    })
+    Some(
+        CheckFinding::new(Code::ExtraPaths, why)
+            .with_fix("delete any that are outdated, or restore into an empty directory"),
+    )
 }
 
 /// One finding for each section of the restore plan, and one for modes and times that the target refused to set.
@@ -148,30 +142,12 @@ fn plan_findings(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
             count_of(report.modes_left, "path")
         )
     });
-    lines.chain(modes).map(|why| finding("plan", why, ""))
+    let modes = modes.map(|why| CheckFinding::new(Code::MetadataRefused, why));
+    lines.map(|why| CheckFinding::new(Code::Plan, why)).chain(modes)
 }
 
 /// The finding for an owner whose account on this host differs from the one in the snapshot.
 fn owner_finding(owner: &OwnerInDoubt) -> CheckFinding {
-    CheckFinding {
-        what: "owner".into(),
-        why: owner.to_string(),
-        fix: "if that is wrong, create the account and restore again with --in-place".into(),
-    }
-}
-
-/// Adds the path of the agent's configuration file to a refusal of [`check_target`], unless it is the default.
-/// `holdfastctl` parses this sentence to advise a command with `--config`.
-fn with_config_path(mut error: Fault, context: &JobContext) -> Fault {
-    if let Some(agent) = RunningAgent::find(&context.config.state_dir)
-        && agent.config != Path::new(DEFAULT_CONFIG)
-    {
-        let path = agent.config.display();
-        error.message = format!(
-            "{}. The agent's configuration file is `{path}`",
-            error.message_with_hint()
-        );
-        error.hint = None;
-    }
-    error
+    CheckFinding::new(Code::Owner, owner.to_string())
+        .with_fix("if that is wrong, create the account and restore again with --in-place")
 }

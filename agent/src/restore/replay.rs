@@ -1,14 +1,13 @@
 //! Restores that replay a source's stream after its snapshot.
 
 use crate::kinds;
-use holdfast_core::{ErrorKind, HasKind as _, Result};
+use holdfast_core::{Code, ErrorKind, HasKind as _, Result};
 use holdfast_engine::{
     driver::RestoreRequest,
     job_context::JobContext,
     restore_job::{self, OpenSnapshot},
     sources::findings,
 };
-use holdfast_policy::RecoveryPoint;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::{
     Snapshot,
@@ -113,5 +112,5 @@ pub(crate) async fn replaying_restorer(
 /// Returns the finding that reports to a recovery plan the time up to which the stream was replayed.
 pub(crate) fn recovery_point(report: &Report) -> Option<CheckFinding> {
     let time = report.counts.get(RECOVERED_UNTIL)?;
-    findings(RecoveryPoint::FINDING, vec![holdfast_core::exact_time(*time)]).next()
+    findings(Code::RecoveryPoint, vec![holdfast_core::exact_time(*time)]).next()
 }

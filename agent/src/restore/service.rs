@@ -123,11 +123,7 @@ pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBu
         job_offer::Work::SourceRestore(spec) if spec.target.starts_with('/') => {
             Some(PathBuf::from(&spec.target))
         }
-        job_offer::Work::SourceRestore(spec)
-            if spec.target.starts_with(holdfast_proto::undo::TARGET_PREFIX) =>
-        {
-            Some(super::undo::server::scratch_root(&context.config))
-        }
+        job_offer::Work::Undo(work) => super::undo::target_of(&context.config, work),
         job_offer::Work::TestRestore(_)
         | job_offer::Work::DrillRestore(_)
         | job_offer::Work::DrillCleanup(_)

@@ -43,7 +43,7 @@ fn holes_of_live_files_are_read() {
     };
     // Files of a running PostgreSQL cluster are read in full, holes included. Ordinary files are not.
     let cluster = ClusterRules::new(PgVersion::V15, Place::DataDirectory, "data".into(), 131_072, None);
-    assert_eq!(run(Rules::Database(cluster)), 5 * MIB);
+    assert_eq!(run(Rules::Database(Box::new(cluster))), 5 * MIB);
     let ordinary_bytes_read = run(Rules::Ignore(Excludes::default()));
     assert!(
         ordinary_bytes_read < 5 * MIB,

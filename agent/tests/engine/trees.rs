@@ -142,7 +142,7 @@ fn a_missing_root_is_reported_and_the_others_are_saved() {
     both.roots = vec![missing.clone(), format!("{missing}-2")];
     let error = Selection::open(&both, &["/".into()], &[]).unwrap_err();
     let text = error.to_string();
-    assert_eq!(error.kind(), ErrorKind::NotFound);
+    assert_eq!(error.kind, ErrorKind::NotFound);
     assert!(text.contains(&missing) && text.contains("1 other root"), "{text}");
 }
 

@@ -3,7 +3,7 @@
 use crate::fixture::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
 use holdfast_core::{
-    ChunkId, PackId, Result,
+    ChunkId, PackId, Result, fault,
     limits::{PACK_TARGET, UPLOADS_IN_FLIGHT},
 };
 use holdfast_engine::{engine, remote::Remote};

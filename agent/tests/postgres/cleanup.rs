@@ -4,7 +4,7 @@ use crate::{
     backup::{Backups, runtime, stop},
     server::Server,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result};
 use holdfast_driver_postgres::source::{FileCapture, Part, take};
 use holdfast_engine::{engine::Outcome, selection::Selection};
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ fn a_cancelled_backup_leaves_no_slot() {
     let Err(error) = runtime().block_on(take(&backups.request(), &passes)) else {
         panic!("the cancelled backup succeeded")
     };
-    assert_eq!(error.kind(), ErrorKind::Interrupted, "{error}");
+    assert_eq!(error.kind, ErrorKind::Interrupted, "{error}");
     wait_until("the slot and session are released", || is_untouched(&server));
     wait_until("the server logs the aborted backup", || {
         server.log().contains("aborting backup")
@@ -102,6 +102,6 @@ fn a_terminated_session_fails_the_backup() {
     let Err(error) = runtime().block_on(take(&backups.request(), &passes)) else {
         panic!("the backup succeeded although its session was terminated")
     };
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     wait_until("the slot and session are released", || is_untouched(&server));
 }

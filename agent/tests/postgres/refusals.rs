@@ -1,9 +1,9 @@
 //! Tests that a refused backup reports the cause and the remedy.
 
 use crate::{backup::Backups, server::Server};
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_agent::kinds::load_config;
+use holdfast_core::{ErrorKind, Fault, HasKind as _};
 use holdfast_driver_postgres::config::cluster_of;
-use holdfast_engine::config::Config;
 use std::fs;
 
 fn refusal(backups: &Backups) -> Fault {
@@ -15,7 +15,7 @@ fn refusal(backups: &Backups) -> Fault {
 
 fn assert_error(error: &Fault, kind: ErrorKind, words: &[&str]) {
     let text = error.to_string();
-    assert_eq!(error.kind(), kind, "{text}");
+    assert_eq!(error.kind, kind, "{text}");
     words
         .iter()
         .for_each(|word| assert!(text.contains(word), "{word:?} is not in {text:?}"));
@@ -41,7 +41,7 @@ fn a_cluster_that_is_not_in_the_configuration_is_refused_with_the_lines_to_add()
     );
     let error = cluster(&config, "a.b").unwrap_err();
     assert_error(&error, ErrorKind::Denied, &["[postgres.\"a.b\"]"]);
-    assert_eq!(cluster(&config, "../x").unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(cluster(&config, "../x").unwrap_err().kind, ErrorKind::Invalid);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use crate::{
     cleanup::{BeforeEachPass, is_untouched, wait_until},
     server::Server,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
 use holdfast_driver_postgres::source::{FileCapture, Part, identify_server, take};
 use holdfast_engine::{engine::Outcome, selection::Selection};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};
@@ -98,7 +98,7 @@ fn promotion_fails_the_backup_and_the_next_uses_the_new_timeline() {
         }
     });
     let error = failure(runtime().block_on(take(&backups.request(), &passes)));
-    assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
+    assert_eq!(error.kind, ErrorKind::Conflict, "{error}");
     assert!(
         error.to_string().contains("promoted during the backup"),
         "{error}"
@@ -167,7 +167,7 @@ fn nothing_more_is_read_once_a_standby_is_promoted() {
     let (_primary, standby) = primary_and_standby("");
     let backups = Backups::of(&standby);
     let error = failure(runtime().block_on(take(&backups.request(), &EndlessPass(&backups, &standby))));
-    assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
+    assert_eq!(error.kind, ErrorKind::Conflict, "{error}");
     wait_until("the slot and session are released", || is_untouched(&standby));
 }
 

@@ -302,7 +302,7 @@ impl Cluster {
             let mut considered = all.iter().filter(|row| row.sequence >= snapshot.sequence);
             let has_loss = considered.any(|row| !row.lost_items.is_empty())
                 || latest::damage::describe(&snapshot, &all).is_some();
-            let notice = if has_loss { Notice::Warning } else { Notice::Note };
+            let notice = if has_loss { Notice::Warning } else { Notice::Choice };
             self.notices.once(notice(format!("using {note}")));
         }
         Ok(snapshot)

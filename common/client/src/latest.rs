@@ -195,7 +195,7 @@ pub(crate) fn explain_base(
     let selection = plan(rows.iter().copied(), Request::new(rule, None), purpose).selection;
     let chosen = selection.chosen.filter(|index| rows[*index].id == used);
     if let Some(note) = chosen.and_then(|index| explain_choice(&rows, index, &selection, rule, None)) {
-        notices.once(Notice::Note(format!("using {note}")));
+        notices.once(Notice::Choice(format!("using {note}")));
     }
 }
 

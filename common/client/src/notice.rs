@@ -15,13 +15,16 @@ pub enum Notice {
     Warning(String),
     /// Explains a decision.
     Note(String),
+    /// Explains which snapshot was chosen.
+    #[serde(rename = "note")]
+    Choice(String),
 }
 
 impl fmt::Display for Notice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Warning(text) => write!(f, "warning: {text}"),
-            Self::Note(text) => write!(f, "note: {text}"),
+            Self::Note(text) | Self::Choice(text) => write!(f, "note: {text}"),
         }
     }
 }

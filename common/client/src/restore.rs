@@ -1,4 +1,4 @@
-//! Restore planning: from a [`RestoreRequest`] to a [`RestorePlan`] and the work that executes it.
+//! Restore planning: from a [`RestoreRequest`] to a [`Resolved`] restore and the work that executes it.
 //!
 //! [`select`] chooses the snapshot and the WAL. [`prepare`] validates the options against that snapshot. Between the
 //! two, a caller may hand the snapshot to the restorer of its source kind. Neither step changes the target.
@@ -9,14 +9,15 @@ mod expired;
 mod local;
 mod recovery;
 mod request;
+mod resolved;
 mod stream;
 
 pub use agent::AgentRestore;
 pub use holdfast_driver_postgres::restore::recovery_spec;
-pub use holdfast_net::job_records::RecoverySpec as RecoveryPlan;
 pub use local::{LocalOutcome, LocalRestore};
 pub use recovery::{Chosen, choose, choose_to};
-pub use request::{FileOptions, RecoveryOptions, RestoreRequest};
+pub use request::{Action, FileOptions, RecoveryOptions, RestoreLayout, RestoreRequest};
+pub use resolved::{Changes, Resolved, directory, this_host};
 pub use stream::{replay_for, select_replay};
 
 use crate::{
@@ -24,39 +25,19 @@ use crate::{
     address::{Address, At, parse_at},
     cluster::Cluster,
     data::Opener,
-    format,
     latest::Purpose,
     losses,
 };
-use holdfast_core::{ErrorKind, Fault, Name, Result, SnapshotId, SourceRef, fault::invalid};
+use holdfast_core::{ErrorKind, Fault, Result, SnapshotId, fault::invalid};
 use holdfast_driver_postgres::restore::Backup;
-use holdfast_restore::{RestoreError, Snapshot, latest::Scope, shown};
-use serde::Serialize;
-use std::os::unix::ffi::OsStrExt as _;
+use holdfast_job::restore::{Point, Time};
+use holdfast_restore::{RestoreError, Snapshot, latest::Scope};
 
-/// Describes what a restore will do.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct RestorePlan {
-    pub source: SourceRef,
-    pub snapshot: SnapshotId,
-    pub snapshot_finished_at: Option<String>,
-    /// The host that the snapshot was taken on.
-    pub snapshot_host: String,
-    /// `None` restores to this machine.
-    pub agent: Option<Name>,
-    pub target: String,
+/// A restore of files or of a PostgreSQL cluster, and the work that executes exactly that restore.
+pub struct Prepared {
+    pub resolved: Resolved,
     /// Whether the target becomes a PostgreSQL data directory.
     pub is_postgres: bool,
-    /// The PostgreSQL recovery target (unrelated to disaster recovery plans). `None` restores the state at the end of
-    /// the backup.
-    pub recovery: Option<RecoveryPlan>,
-    /// The warnings and notes that were reported during planning.
-    pub notices: Vec<Notice>,
-}
-
-/// A restore plan, and the work that executes exactly that plan.
-pub struct Prepared {
-    pub plan: RestorePlan,
     pub work: Work,
     /// Describes the spools that may hold WAL that is not archived yet; see [`with_spool_hint`].
     pub open_tail: Option<String>,
@@ -138,6 +119,12 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
         open_tail,
     } = chosen;
     let spec = recover_to.as_ref().map(|to| recovery_spec(&to.recovery));
+    let mut resolved = Resolved::new(
+        &snapshot,
+        request.agent.as_ref(),
+        directory(&request.to),
+        recover_to.as_ref().into(),
+    );
     let (work, backup) = match &request.agent {
         Some(agent) => {
             let backup = find_postgres_backup(&snapshot, &request.files).await?;
@@ -146,7 +133,7 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
                 request,
                 snapshot.root().clear.snapshot,
                 backup.is_some(),
-                spec.clone(),
+                spec,
             )?;
             (Work::Agent(Box::new(restore)), backup)
         }
@@ -169,24 +156,10 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
     {
         cluster.notices.once(warning);
     }
-    let root = snapshot.root();
-    let plan = RestorePlan {
-        source: root.clear.source.clone(),
-        snapshot: root.clear.snapshot,
-        snapshot_finished_at: format::time(root.clear.finished_at),
-        snapshot_host: shown(&root.sealed.hostname),
-        agent: request.agent.clone(),
-        target: shown(request.to.as_os_str().as_bytes()),
-        is_postgres: backup.is_some(),
-        recovery: if backup.is_some() {
-            spec.map(RecoveryPlan::from)
-        } else {
-            None
-        },
-        notices: cluster.notices.recorded(),
-    };
+    resolved.changes_database = backup.is_some() && request.files.in_place;
     Ok(Prepared {
-        plan,
+        resolved,
+        is_postgres: backup.is_some(),
         work,
         open_tail,
     })
@@ -194,10 +167,7 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
 
 /// Plans the restore of a file source onto an agent for a user who lacks the vault's keys, and so cannot open the
 /// snapshot. Returns `None` in every other case.
-pub async fn prepare_without_keys(
-    cluster: &Cluster,
-    request: &RestoreRequest,
-) -> Result<Option<(RestorePlan, AgentRestore)>> {
+pub async fn prepare_without_keys(cluster: &Cluster, request: &RestoreRequest) -> Result<Option<Prepared>> {
     let Some(agent) = &request.agent else {
         return Ok(None);
     };
@@ -216,18 +186,24 @@ pub async fn prepare_without_keys(
         refuse_rollback_within(cluster, &request.address, row.id, &request.scope).await?;
     }
     let restore = AgentRestore::new(agent, &request, row.id, false, None)?;
-    let plan = RestorePlan {
+    let resolved = Resolved {
         source: row.source,
         snapshot: row.id,
-        snapshot_finished_at: row.finished_at,
+        snapshot_finished_at: row.finished_at.unwrap_or_default(),
         snapshot_host: String::new(),
-        agent: request.agent.clone(),
-        target: shown(request.to.as_os_str().as_bytes()),
-        is_postgres: false,
-        recovery: None,
-        notices: cluster.notices.recorded(),
+        host: agent.to_string(),
+        destination: directory(&request.to),
+        recovery_point: Point::Snapshot {
+            time: Time(row.finished_millis),
+        },
+        changes_database: false,
     };
-    Ok(Some((plan, restore)))
+    Ok(Some(Prepared {
+        resolved,
+        is_postgres: false,
+        work: Work::Agent(Box::new(restore)),
+        open_tail: None,
+    }))
 }
 
 /// Moves the time from the recovery options to the address.

@@ -1,6 +1,6 @@
 //! Error kinds, and the table that maps them to gRPC status codes and exit codes.
 
-use crate::fault::Origin;
+use crate::{Code, fault::Origin};
 use serde::{Deserialize, Serialize};
 
 /// A coarse classification of errors; enough for a caller to decide what to do next.
@@ -55,6 +55,11 @@ pub trait HasKind: std::error::Error {
     /// A remedy for this specific error. It cannot be derived from the kind, because only the failing code knows the
     /// cause.
     fn hint(&self) -> Option<String> {
+        None
+    }
+
+    /// See [`Fault::code`](crate::Fault::code).
+    fn code(&self) -> Option<Code> {
         None
     }
 

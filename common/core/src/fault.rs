@@ -3,7 +3,7 @@
 //! There are no generic hints per error kind: a full store needs a different remedy than a full restore target. The
 //! code that creates an error knows the remedy, and supplies it through `with_hint` or `HasKind::hint`.
 
-use crate::{ErrorKind, HasKind};
+use crate::{Code, ErrorKind, HasKind};
 use std::{
     error::Error,
     fmt::{self, Display},
@@ -23,6 +23,8 @@ pub struct Fault {
     pub message: String,
     /// The next thing to try.
     pub hint: Option<String>,
+    /// Set if a caller handles this failure specially.
+    pub code: Option<Code>,
     pub origin: Origin,
     /// The error from which this one was converted. The message already includes its text.
     pub source: Option<Arc<dyn Error + Send + Sync>>,
@@ -45,6 +47,7 @@ impl Fault {
             kind,
             message: message.to_string(),
             hint: None,
+            code: None,
             origin: Origin::Local,
             source: None,
         }
@@ -53,6 +56,12 @@ impl Fault {
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
+        self
+    }
+
+    #[must_use]
+    pub fn with_code(mut self, code: Code) -> Self {
+        self.code = Some(code);
         self
     }
 
@@ -101,6 +110,7 @@ impl<E: HasKind + Send + Sync + 'static> From<E> for Fault {
             kind: error.kind(),
             message: error.to_string(),
             hint: error.hint(),
+            code: error.code(),
             origin: error.origin(),
             source: Some(Arc::new(error)),
         }

@@ -5,6 +5,7 @@
 mod accounts;
 mod clock;
 pub mod cluster_generation;
+mod code;
 mod console;
 mod error;
 pub mod fault;
@@ -28,6 +29,7 @@ mod time;
 
 pub use accounts::Accounts;
 pub use clock::{Clock, ManualClock, SystemClock, UnixMillis, now, unix_millis};
+pub use code::Code;
 pub use console::{escape, escape_lines, message, report};
 pub use error::{ErrorKind, HasKind};
 pub use fault::{Fault, Result};

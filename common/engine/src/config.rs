@@ -19,7 +19,7 @@ use crate::{
 };
 use holdfast_core::{Fault, Name, Result, fault, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::Deserialize;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},

@@ -38,7 +38,8 @@ use holdfast_core::{
     ChunkId, Fault, Result, fault,
     limits::{LISTED_LEFT_OUT_MAX, LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX, UPLOADS_IN_FLIGHT},
 };
-use holdfast_policy::{Measures, items::Inventory, selection::UNUSABLE_DATABASE};
+use holdfast_job::stored::PathProblem;
+use holdfast_policy::{Measures, items::Inventory};
 use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
 use inspect::{
@@ -180,7 +181,7 @@ const DATABASE_SIGNATURES_MAX: u64 = 7 << 29;
 pub fn record_problem(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u8>, reason: &str) {
     stats::add(&stats.unreadable, 1);
     // The controller learns of an unusable database only from this list.
-    if reason.starts_with(UNUSABLE_DATABASE) {
+    if PathProblem::of(reason) == PathProblem::UnusableDatabase {
         problems.truncate(LISTED_PROBLEMS_MAX - 1);
     }
     if problems.len() < LISTED_PROBLEMS_MAX {

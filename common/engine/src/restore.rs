@@ -1,12 +1,9 @@
 //! The rules and findings that the restore jobs of all source kinds share.
 
+use holdfast_core::Code;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::{RestoreReport, shown};
 
-/// The label of a finding that names a restored path or volume, for `protect recovered`.
-pub const RESTORED_ITEM: &str = "restored-item";
-/// The label of the finding that holds, as JSON, how the source selected the restored items.
-pub const RESTORED_SELECTION: &str = "restored-selection";
 /// Maximum number of entries listed in the finding about privileges that were not restored.
 const LISTED_PRIVILEGES_MAX: usize = 10;
 
@@ -21,16 +18,18 @@ pub fn privileges_finding(report: &RestoreReport) -> Option<CheckFinding> {
     if more > 0 {
         listed.push(format!("and {more} more"));
     }
-    (skipped.count > 0).then(|| CheckFinding {
-        what: "privileges".into(),
-        why: format!(
-            "privileges are not restored from another host's snapshot; affected: {}",
-            listed.join(", ")
-        ),
-        fix:
+    (skipped.count > 0).then(|| {
+        CheckFinding::new(
+            Code::Privileges,
+            format!(
+                "privileges are not restored from another host's snapshot; affected: {}",
+                listed.join(", ")
+            ),
+        )
+        .with_fix(
             "to restore them, set restore_foreign_privileges = true in agent.toml on that host, and restore \
-             again with --in-place"
-                .into(),
+             again with --in-place",
+        )
     })
 }
 

@@ -10,7 +10,7 @@ pub mod writer;
 pub use interface::{Capture, Follower, SourceKind};
 pub use writer::SnapshotWriter;
 
-use holdfast_core::{Fault, Name, Result, fault};
+use holdfast_core::{Code, Fault, Name, Result, fault};
 use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
 use serde::de::DeserializeOwned;
 
@@ -70,16 +70,12 @@ impl Work {
 
 /// Builds a finding from its subject, its reason and its remedy.
 pub fn finding(what: impl Into<String>, why: impl Into<String>, fix: impl Into<String>) -> CheckFinding {
-    CheckFinding {
-        what: what.into(),
-        why: why.into(),
-        fix: fix.into(),
-    }
+    CheckFinding::about(Code::Problem, what, why).with_fix(fix)
 }
 
-/// Converts the lines of a report to job findings with the given label, such as `result`, `note` or `warning`.
-pub fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
-    lines.into_iter().map(move |why| finding(label, why, ""))
+/// Converts the lines of a report to findings.
+pub fn findings(code: Code, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
+    lines.into_iter().map(move |text| CheckFinding::new(code, text))
 }
 
 pub fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {

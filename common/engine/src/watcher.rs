@@ -233,6 +233,7 @@ fn is_excluded(rules: &ExcludeRules, path: &Path, is_dir: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::{ErrorKind, Fault};
 
     #[test]
     fn only_changes_to_the_source_are_reported() {

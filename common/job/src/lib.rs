@@ -3,5 +3,8 @@
 #![forbid(unsafe_code)]
 
 pub mod event;
+pub mod finding;
+pub mod restore;
+pub mod stored;
 pub mod undo;
 pub mod wal;

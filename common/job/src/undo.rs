@@ -7,9 +7,74 @@ pub use outcome::{EXAMPLES_MAX, Item, Outcome};
 use crate::event::EventId;
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, exact_time, shell};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
+/// Maximum size of a report that an agent sends, in bytes.
+pub const REPORT_MAX: usize = 32 << 10;
 /// Maximum number of IDs and names in an order.
 const ENTRIES_MAX: usize = 200;
+
+/// The request of an undo job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Undo {
+    /// Lists the events of a database.
+    Search(Search),
+    /// Reverts events in a running server or, without `commit`, previews that.
+    Events { order: Box<Order>, commit: bool },
+    /// Restores deleted files or, without `commit`, previews that.
+    Files { deletion: Deletion, commit: bool },
+}
+
+impl Undo {
+    /// Whether the job changes live data.
+    pub fn commits(&self) -> bool {
+        matches!(
+            self,
+            Self::Events { commit: true, .. } | Self::Files { commit: true, .. }
+        )
+    }
+
+    /// The options that differ from their defaults, for approvals and the audit log.
+    pub fn options(&self) -> Value {
+        match self {
+            Self::Search(search) => without_defaults(search),
+            Self::Events { order, .. } => without_defaults(&**order),
+            Self::Files { deletion, .. } => json!(deletion),
+        }
+    }
+}
+
+fn without_defaults<T: Serialize + Default>(options: &T) -> Value {
+    let defaults = json!(T::default());
+    let mut options = json!(options);
+    if let Some(fields) = options.as_object_mut() {
+        fields.retain(|name, value| *value != defaults[name]);
+    }
+    options
+}
+
+/// The options of a search, as those of `holdfastctl events`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Search {
+    pub since: Option<UnixMillis>,
+    pub until: Option<UnixMillis>,
+    pub threshold: Option<u64>,
+    pub table: Option<String>,
+    pub all: bool,
+}
+
+/// A deletion of files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Deletion {
+    /// The last snapshot with the files, and the first without them.
+    pub snapshots: [SnapshotId; 2],
+    /// Later pairs of snapshots between which some of the files were deleted again.
+    pub deleted_again: Vec<[SnapshotId; 2]>,
+    /// A directory that contains all the files.
+    pub directory: String,
+}
 
 /// What a transaction did to a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -136,7 +136,7 @@ fn decimal<T: FromStr + ToString>(text: &str) -> Option<T> {
 }
 
 /// Text that is not a valid position or ID.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not {what}: {advice}")]
 pub struct InvalidText {
     pub what: &'static str,

@@ -9,7 +9,7 @@ mod race;
 mod silence;
 
 pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
-pub use generation::{GENERATION_REPLACED, NewestGeneration};
+pub use generation::NewestGeneration;
 
 use crate::{
     error::{NetError, Result},

@@ -2,7 +2,7 @@
 
 mod permission_hint;
 
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{Code, ErrorKind, HasKind};
 use std::{io, path::Path};
 
 /// An error of this crate. Messages never contain secrets, because they are logged and sent to peers.
@@ -32,6 +32,9 @@ pub enum NetError {
     /// A limit in `limits` was exceeded.
     #[error("{0}")]
     TooLarge(String),
+    /// A forced failover has replaced the controller.
+    #[error("{0}")]
+    OldGeneration(String),
     /// The object already exists.
     #[error("{0}")]
     Conflict(String),
@@ -112,9 +115,17 @@ impl HasKind for NetError {
             Self::TooLarge(_) => ErrorKind::TooLarge,
             Self::Conflict(_) => ErrorKind::Conflict,
             Self::Unsupported(_) => ErrorKind::Unsupported,
-            Self::Unavailable(_) | Self::Clock(_) => ErrorKind::Unavailable,
+            Self::Unavailable(_) | Self::OldGeneration(_) | Self::Clock(_) => ErrorKind::Unavailable,
             Self::Internal(_) => ErrorKind::Internal,
             Self::Advised { error, .. } => error.kind(),
+        }
+    }
+
+    fn code(&self) -> Option<Code> {
+        match self {
+            Self::Advised { error, .. } => error.code(),
+            Self::OldGeneration(_) => Some(Code::OldGeneration),
+            _ => None,
         }
     }
 

@@ -7,6 +7,7 @@ use tonic::{Code, Status, metadata::MetadataValue};
 const KIND_KEY: &str = "holdfast-kind";
 /// The metadata key of the hint. Its value is binary (`-bin`), because a hint may hold any text.
 const HINT_KEY: &str = "holdfast-hint-bin";
+const CODE_KEY: &str = "holdfast-code";
 /// Maximum length of a message or hint. Statuses are sent in headers, whose size is limited.
 const TEXT_MAX: usize = 2 * 1024;
 
@@ -30,7 +31,11 @@ impl CallError for Fault {
 /// Converts an error to a gRPC status.
 pub fn to_status(error: impl Into<Fault>) -> Status {
     let fault = error.into();
-    to_status_with(fault.kind, &fault.message, fault.hint.as_deref())
+    let mut status = to_status_with(fault.kind, &fault.message, fault.hint.as_deref());
+    if let Some(code) = fault.code.and_then(|code| code.to_string().parse().ok()) {
+        status.metadata_mut().insert(CODE_KEY, code);
+    }
+    status
 }
 
 /// Builds a gRPC status from a kind, a message and an optional hint.
@@ -89,6 +94,7 @@ pub fn from_status(status: impl Borrow<Status>) -> Fault {
         } else {
             Origin::Local
         },
+        code: (metadata.get(CODE_KEY)).and_then(|name| holdfast_core::Code::from_name(name.to_str().ok()?)),
         source: None,
     }
 }
@@ -160,15 +166,14 @@ mod tests {
     #[test]
     fn faults_round_trip_through_grpc_headers() {
         let fault = Fault::new(ErrorKind::NotFound, "no agent „web1“").with_hint("holdfastctl get agents");
-        let status: Status = fault.clone().into();
+        let fault = fault.with_code(holdfast_core::Code::OutOfScope);
+        let status = to_status(fault.clone());
         assert_eq!(status.code(), Code::NotFound);
         let headers = status.into_http::<()>().into_parts().0.headers;
         let received = Status::from_header_map(&headers).unwrap();
-        let expected = Fault {
-            is_answer: true,
-            ..fault
-        };
-        assert_eq!(from_status(&received), expected);
+        let parts = |fault: Fault| (fault.kind, fault.message, fault.hint, fault.code);
+        assert_eq!(from_status(&received).origin, Origin::Controller);
+        assert_eq!(parts(from_status(&received)), parts(fault));
     }
 
     #[test]

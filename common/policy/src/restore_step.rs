@@ -151,9 +151,6 @@ pub struct RecoveryPoint {
 }
 
 impl RecoveryPoint {
-    /// The label of the job finding in which an agent reports `at` after replaying a Redis stream, as an RFC 3339 time.
-    pub const FINDING: &'static str = "recovery-point";
-
     /// The length of the period whose writes may be missing.
     pub fn loss_ms(&self) -> u64 {
         self.measured_from.saturating_sub(self.at)
@@ -161,10 +158,6 @@ impl RecoveryPoint {
 }
 
 impl RestoreStep {
-    /// The prefix of an agent's warning that a step would fail in the present state of its target. The controller then
-    /// decides whether an earlier step of the plan may remove the obstacle.
-    pub const OBSTACLE_PREFIX: &'static str = "the step would fail now: ";
-
     /// Returns one restore per source: the step itself, or the members of its group. After validation, each has a
     /// `source` and an `agent`.
     pub fn targets(&self) -> Vec<Self> {

@@ -15,11 +15,6 @@ use holdfast_core::UnixMillis;
 /// Redis server's snapshot.
 const OVERHEAD: u64 = 2048;
 
-/// The start of the problem with which an agent reports a database that it could not copy consistently.
-pub const UNUSABLE_DATABASE: &str = "this SQLite database may be corrupt or outdated in the snapshot";
-/// The start of the reason with which an agent reports data that is left out, although a link of the source leads to it.
-pub const LINK_TARGET: &str = "reached through the symbolic link";
-
 /// The quantity by which the snapshots of a source are compared, to detect that one has lost most of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Measure {

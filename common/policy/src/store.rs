@@ -304,18 +304,17 @@ mod tests {
 
     #[test]
     fn a_lock_beyond_one_year_must_be_written_in_years() {
-        for (text, days, is_extended) in [
-            ("366d", Some(366), false),
-            ("1y", Some(365), false),
-            ("2y 6months", Some(913), true),
-            ("7 years", Some(2556), true),
-            ("3000d", None, false),
-            ("367d", None, false),
-            ("8y", None, false),
+        for (text, days) in [
+            ("366d", Some(366)),
+            ("1y", Some(365)),
+            ("2y 6months", Some(913)),
+            ("7 years", Some(2556)),
+            ("3000d", None),
+            ("367d", None),
+            ("8y", None),
         ] {
             let store = document_with("lock_for", text);
             assert_eq!(store.lock_period().map(|period| period / DAY_MS), days, "{text}");
-            assert_eq!(store.has_extended_features(), is_extended, "{text}");
         }
     }
 

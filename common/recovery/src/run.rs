@@ -2,6 +2,7 @@
 
 use crate::{agents::ReplacedAgents, plan::RecoveryPlan, task::Task};
 use holdfast_core::{JobId, Name, UnixMillis};
+use holdfast_job::stored;
 use holdfast_policy::RecoveryPoint;
 use serde::{Deserialize, Serialize};
 
@@ -127,12 +128,9 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Begins a problem that makes a restore skip a newer backup, or refuse it. Such findings are listed first.
-    pub const SUSPICION: &'static str = "suspect backup: ";
-
-    /// Whether the problem begins with [`Self::SUSPICION`].
+    /// Whether the problem is a suspect backup.
     pub fn is_suspicion(&self) -> bool {
-        self.problem.starts_with(Self::SUSPICION)
+        stored::is_suspicion(&self.problem)
     }
 
     /// Creates a finding that the controller made, as opposed to an agent. Long texts are truncated.

@@ -1,6 +1,6 @@
 //! Errors from encoding and decoding repository objects.
 
-use holdfast_core::{ChunkId, ErrorKind, HasKind};
+use holdfast_core::{ChunkId, Code, ErrorKind, HasKind};
 
 /// An error of the repository engine. It never contains content, keys or names from inside a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,8 +29,7 @@ pub enum RepoError {
     },
     /// The vault's keyring lacks the required epoch key.
     #[error(
-        "{text} {number}, which the client or agent that reads it does not have; see `holdfastctl key status`",
-        text = RepoError::UNKNOWN_KEY
+        "the data is encrypted with key epoch {number}, which the client or agent that reads it does not have; see `holdfastctl key status`"
     )]
     UnknownKey {
         /// Number of the epoch key.
@@ -62,12 +61,11 @@ pub enum RepoError {
     Primitive(&'static str),
 }
 
-impl RepoError {
-    /// The prefix of the message of [`Self::UnknownKey`].
-    pub const UNKNOWN_KEY: &str = "the data is encrypted with key epoch";
-}
-
 impl HasKind for RepoError {
+    fn code(&self) -> Option<Code> {
+        matches!(self, Self::UnknownKey { .. }).then_some(Code::UnknownKey)
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Malformed { .. } | Self::NotAuthentic(_) | Self::WrongContent(_) => ErrorKind::Corrupt,

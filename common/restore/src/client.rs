@@ -143,6 +143,8 @@ pub struct Prepared {
     pub restorer: Box<dyn Restorer>,
     /// The options of an agent's job as JSON, or the reason why an agent cannot run this restore.
     pub agent_options: Result<String>,
+    /// The database that a restore into a server writes to, if there is only one.
+    pub database: Option<String>,
 }
 
 /// Where the accidents of a kind are found.

@@ -4,7 +4,7 @@ pub(crate) mod cause;
 pub(crate) mod stream;
 
 use crate::path::shown;
-use holdfast_core::{ChunkId, ErrorKind, Fault, HasKind, PackId, SnapshotId};
+use holdfast_core::{ChunkId, Code, ErrorKind, Fault, HasKind, PackId, SnapshotId};
 use holdfast_net::NetError;
 use holdfast_repo::RepoError;
 use holdfast_store::{ObjectName, StoreError};
@@ -232,6 +232,14 @@ fn format_packs(packs: &[PackId]) -> String {
 }
 
 impl HasKind for RestoreError {
+    fn code(&self) -> Option<Code> {
+        match self.cause() {
+            Self::Fetch(fault) | Self::Fault(fault) => fault.code,
+            Self::Repo(error) | Self::Damaged { reason: error, .. } => error.code(),
+            _ => None,
+        }
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Fetch(fault) | Self::Fault(fault) => fault.kind,

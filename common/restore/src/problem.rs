@@ -9,6 +9,7 @@ pub struct Problem {
     pub path: Vec<u8>,
     /// The kind of the error.
     pub kind: ErrorKind,
+    pub code: Option<holdfast_core::Code>,
     /// The error message.
     pub reason: String,
     /// Advice for the operator, if there is any.

@@ -200,6 +200,7 @@ impl ProblemList {
             kind: error.kind(),
             reason: error.to_string(),
             hint: error.hint(),
+            code: error.code(),
         });
     }
 
@@ -209,6 +210,7 @@ impl ProblemList {
             kind,
             reason,
             hint: None,
+            code: None,
         });
     }
 

@@ -6,7 +6,7 @@ use crate::{
     read::verify::CancelOnDrop,
     shown, target_dir,
 };
-use holdfast_core::{ErrorKind, count_of};
+use holdfast_core::{Code, ErrorKind, count_of};
 use serde::Serialize;
 use std::{
     collections::BTreeMap,
@@ -17,8 +17,6 @@ use std::{
 
 /// The name of a directory that does not exist. A dry run to it shows what a restore to an empty target would do.
 pub const ABSENT_DIR: &str = ".holdfast-dry-run";
-/// The start of each note of a trial start that needs the operator's attention.
-pub const TRIAL_WARNING: &str = "in a trial start, ";
 
 /// Turns a snapshot into a usable result. The methods run on a thread that may block.
 pub trait Restorer: Send {
@@ -127,8 +125,21 @@ pub struct Report {
     pub summary: String,
     /// Warnings and next steps.
     pub notes: Vec<String>,
+    /// Further notes, which a plan's check treats specially.
+    #[serde(skip)]
+    pub coded_notes: Vec<(Code, String)>,
     /// Counters for scripts.
     pub counts: BTreeMap<&'static str, u64>,
+}
+
+impl Report {
+    /// Moves the coded notes to the others, for output that has no codes.
+    #[must_use]
+    pub fn without_codes(mut self) -> Self {
+        let texts = self.coded_notes.drain(..).map(|(_, text)| text);
+        self.notes.extend(texts);
+        self
+    }
 }
 
 /// Restores a snapshot, or only plans the restore if `options.dry_run` is set.

@@ -4,6 +4,7 @@
 pub(crate) mod steps;
 
 use holdfast_core::limits;
+use holdfast_job::stored;
 use serde::{Deserialize, Serialize};
 
 /// Length of the test object: that of a pack that is just below its target size, and then receives a chunk of the
@@ -13,8 +14,6 @@ pub const TEST_PACK_LEN: usize = limits::PACK_TARGET + limits::CHUNK_MAX + (4 <<
 pub const ENTRIES_MAX: usize = 16;
 /// Maximum length of a text in a report, in characters.
 pub const TEXT_MAX: usize = 512;
-/// Part of the test's error if only the size of the upload was refused.
-pub const SMALL_UPLOAD_ACCEPTED: &str = "a small object was accepted";
 
 /// What a test found out about a location that can be used. Its texts are printable, and do not name the location.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +97,9 @@ impl Report {
 
     /// Whether the bucket may have lifecycle rules that were not judged.
     pub fn has_unread_rules(&self) -> bool {
-        self.untested.iter().any(|text| text.starts_with("lifecycle "))
+        self.untested
+            .iter()
+            .any(|subject| stored::is_about_lifecycle(subject))
     }
 
     /// Adds the findings and untested items of another report.

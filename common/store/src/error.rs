@@ -1,7 +1,7 @@
 //! Store errors, classified so that callers can act on them.
 
 use crate::ObjectName;
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{Code, ErrorKind, HasKind};
 use std::{io, path::PathBuf};
 
 /// An error from a store.
@@ -82,6 +82,9 @@ pub enum StoreError {
         /// The observed problem.
         reason: String,
     },
+    /// The store accepts a small object, but not one of the size of a pack.
+    #[error("{path} cannot be used as a store: {reason}")]
+    LargeUploadRefused { path: PathBuf, reason: String },
     /// The location cannot be used as a store, or another process is serving it.
     #[error("{path} cannot be used as a store: {reason}")]
     Conflict {
@@ -199,6 +202,10 @@ impl StoreError {
 }
 
 impl HasKind for StoreError {
+    fn code(&self) -> Option<Code> {
+        matches!(self, Self::LargeUploadRefused { .. }).then_some(Code::LargeUploadRefused)
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
             Self::NotFound(_) => ErrorKind::NotFound,
@@ -209,7 +216,7 @@ impl HasKind for StoreError {
             Self::Offline { .. } | Self::Remote { .. } | Self::Unmarked { .. } | Self::Unreadable { .. } => {
                 ErrorKind::Unavailable
             }
-            Self::Conflict { .. } => ErrorKind::Conflict,
+            Self::Conflict { .. } | Self::LargeUploadRefused { .. } => ErrorKind::Conflict,
             Self::Version { .. } => ErrorKind::Unsupported,
             Self::Poisoned { .. } | Self::NotWritable { .. } | Self::Io { .. } => ErrorKind::Io,
             Self::Worker(_) => ErrorKind::Internal,

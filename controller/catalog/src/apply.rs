@@ -120,6 +120,7 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     if let Some(reply) = requests::earlier_reply(txn, proposal)? {
         return Ok(reply);
     }
+    let setting = access::setting::Setting::read(&*txn, &proposal.command)?;
     // A refusal rolls back only the changes made after this point.
     txn.begin_command();
     let mut context = Context {
@@ -148,6 +149,7 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
         Err(CommandError::Failed(error)) => return Err(error),
     };
     audit::record(txn, now, proposal, &reply)?;
+    audit::record_changes(txn, now, proposal, setting)?;
     requests::record_reply(txn, now, proposal, &reply)?;
     Ok(reply)
 }

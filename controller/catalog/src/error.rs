@@ -1,6 +1,6 @@
 //! The controller's error type.
 
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{Code, ErrorKind, HasKind};
 use holdfast_net::NetError;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -11,6 +11,9 @@ pub enum Error {
     /// The catalog or request validation refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
+    /// The named object is outside the vaults of the user, who must not learn whether it exists.
+    #[error("there is no {0} in your vaults")]
+    OutOfScope(String),
     /// A file system operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
@@ -101,8 +104,13 @@ impl Error {
 }
 
 impl HasKind for Error {
+    fn code(&self) -> Option<Code> {
+        matches!(self, Self::OutOfScope(_)).then_some(Code::OutOfScope)
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
+            Self::OutOfScope(_) => ErrorKind::NotFound,
             Self::Refused(refusal) => refusal.kind,
             Self::Io { source, .. } => ErrorKind::of_io(source),
             Self::Corrupt { .. } => ErrorKind::Corrupt,

@@ -7,7 +7,7 @@ use crate::{
     audit::AuditChange,
     command::Command,
     error::{Refusal, Result},
-    model::CLUSTER_LEVEL,
+    model::{CLUSTER_LEVEL, JobWork},
     query::Queries,
 };
 use holdfast_core::ErrorKind;
@@ -28,7 +28,7 @@ pub(crate) const RUN_TRACES: u8 = 16;
 pub const OLDEST_SERVED: u8 = 16;
 /// Adds the record of lost chunks, and the merge of another catalog.
 pub const LOSSES: u8 = 17;
-/// Stores the codes of findings, and audits the outcomes of jobs and the changed values of settings.
+/// Adds the jobs of undos and the codes of findings, and audits the outcomes of jobs and the changed values of settings.
 pub const OUTCOMES: u8 = 18;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
@@ -37,10 +37,27 @@ pub fn in_force(view: &impl Queries) -> Result<u8> {
     Ok(view.roster()?.map_or(CLUSTER_LEVEL, |roster| roster.level))
 }
 
+/// Removes what members of an earlier version would not store, while the cluster may have such members.
+pub(crate) fn adapt(view: &impl Queries, mut command: Command) -> Result<Command> {
+    if let Command::FinishJob { outcome, .. } = &mut command
+        && in_force(view)? < OUTCOMES
+    {
+        outcome
+            .findings
+            .iter_mut()
+            .for_each(|finding| finding.code = None);
+    }
+    Ok(command)
+}
+
 /// Refuses a command that members of an earlier version would apply differently, while the cluster may have such members.
 pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Refusal>> {
     let needed = match command {
         Command::Loss(_) | Command::Merge(_) | Command::Audit(AuditChange::ImportAgent(..)) => LOSSES,
+        Command::CreateJob {
+            work: JobWork::Undo(_),
+            ..
+        } => OUTCOMES,
         _ => return Ok(None),
     };
     let level = in_force(view)?;

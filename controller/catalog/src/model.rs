@@ -7,6 +7,7 @@ mod anomaly;
 mod cluster_restore;
 mod drill;
 mod group;
+mod job_kind;
 mod journal;
 mod names;
 mod packs;
@@ -33,12 +34,15 @@ pub use cluster_restore::ClusterRestoreSpec;
 pub use drill::{DrillRestoreSpec, StoreContents};
 pub use group::{Group, GroupChange, GroupRun, GroupRunRef, GroupRunState, GroupSpec, RunMember};
 pub use holdfast_core::StreamPosition;
+pub use holdfast_job::finding::Finding;
 pub use holdfast_net::audit::Record as Audit;
 pub use holdfast_net::job_records::{
-    CheckFinding, ClusterRecovery, ClusterReport, DamagedBlock, Recovered, RecoverySpec, ReplayedWal,
-    RestoreOptions, RestoredTablespace, RunStats, StartedServer, TableRows, TestCheck,
+    ClusterRecovery, ClusterReport, DamagedBlock, Recovered, RecoverySpec, ReplayedWal, RestoreOptions,
+    RestoredTablespace, RunStats, StartedServer, TableRows, TestCheck,
 };
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep, items::Loss};
+pub(crate) use job_kind::EXTRA_SUFFIX;
+pub use job_kind::Purpose;
 pub use journal::{
     ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, SpoolRecord,
     segment_of,
@@ -68,6 +72,7 @@ pub use version::Version;
 use holdfast_core::{
     ClusterId, ErrorKind, HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId,
 };
+use holdfast_job::undo::Undo;
 use names::wire_names;
 use serde::{Deserialize, Serialize};
 
@@ -251,6 +256,8 @@ pub enum JobWork {
     RestoreCluster(ClusterRestoreSpec),
     /// Restores a snapshot in a way that is specific to its source kind.
     RestoreSource(SourceRestoreSpec),
+    /// Searches for accidents, or undoes one.
+    Undo(Undo),
     /// Executes a step of a recovery plan.
     Action(ActionSpec),
 }
@@ -313,7 +320,7 @@ pub struct JobOutcome {
     pub limits: Option<LimitsInForce>,
     /// The problems that a check or a test restore found.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub findings: Vec<CheckFinding>,
+    pub findings: Vec<Finding>,
     /// The report of a test restore; `None` if it reached no verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test: Option<Box<TestReport>>,

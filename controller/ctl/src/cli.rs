@@ -46,9 +46,7 @@ pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
 pub(crate) use monitoring::{NotifyCommand, StatusArgs};
 pub(crate) use mount::{InstantCommand, MountArgs, StoreAccessArgs};
 pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
-pub(crate) use restore::{
-    Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
-};
+pub(crate) use restore::{FindArgs, RecoverArgs, RestoreArgs};
 pub(crate) use setup::{CreateBackupArgs, PrimaryStoreArgs, SetupArgs};
 pub(crate) use site::SiteCommand;
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};

@@ -29,7 +29,8 @@ pub(crate) use stream::{StreamDescription, StreamRow};
 pub(crate) use tolerance::ToleranceRow;
 
 pub(crate) use holdfast_client::rows::*;
-pub(crate) use holdfast_net::job_records::{CheckFinding, DamagedBlock};
+pub(crate) use holdfast_job::finding::Finding;
+pub(crate) use holdfast_net::job_records::DamagedBlock;
 
 fn or_dash(text: &Option<impl ToString>) -> String {
     text.as_ref().map_or_else(|| "-".into(), ToString::to_string)

@@ -257,7 +257,7 @@ impl Agents {
         let hooks = hooks.map(|name| name.chars().take(TEXT_MAX).collect()).collect();
         let has_automatic_tests = hello.has_automatic_tests;
         let has_discovery = hello.has_discovery;
-let protocol = holdfast_proto::protocol::of_agent(&hello);
+        let protocol = holdfast_proto::protocol::of_agent(&hello);
         self.record_hello(&identity, hello)
             .await
             .map_err(|error| to_status(error))?;
@@ -309,7 +309,7 @@ let protocol = holdfast_proto::protocol::of_agent(&hello);
             hooks: _,
             has_automatic_tests: _,
             has_discovery: _,
-protocol: _,
+            protocol: _,
         } = hello;
         let version: String = version.chars().take(TEXT_MAX).collect();
         let allow: Vec<String> = allow

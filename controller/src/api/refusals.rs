@@ -7,9 +7,9 @@ use crate::{
     error::Error,
     raft::Catalog,
     replacement::Gate,
-    scope::{OUT_OF_SCOPE, actor_of},
+    scope::actor_of,
 };
-use holdfast_core::{ErrorKind, Fault, UnixMillis, unix_millis};
+use holdfast_core::{Code, ErrorKind, Fault, UnixMillis, unix_millis};
 use holdfast_net::{Identity, Role, pki::verify::Authorizer};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
@@ -123,8 +123,7 @@ impl Authorizer for AuditingAuthorizer {
     }
 
     fn observe_failure(&self, identity: &Identity, path: &str, fault: &Fault) {
-        let is_refusal = fault.kind == ErrorKind::Denied
-            || (fault.kind == ErrorKind::NotFound && fault.message.ends_with(OUT_OF_SCOPE));
+        let is_refusal = fault.kind == ErrorKind::Denied || fault.code == Some(Code::OutOfScope);
         if identity.role != Role::User || !is_refusal {
             return;
         }
@@ -171,11 +170,5 @@ mod tests {
         let mut period = Period::default();
         let admitted = (0..=RECORDS_MAX).filter_map(|user| period.admit(call(user, "A"), 0));
         assert_eq!(admitted.count(), RECORDS_MAX);
-    }
-
-    #[test]
-    fn the_record_is_not_sent_to_older_members() {
-        let change = AuditChange::RefusedCall { method: "A".into() };
-        assert_eq!(Command::Audit(change).level(), 16);
     }
 }

@@ -25,7 +25,6 @@ use crate::{
     catalog::{
         Actor, Command, Queries as _,
         apply::check_removal,
-        
         model::{CLUSTER_LEVEL, Peer, Roster, RosterChange},
     },
     error::{Error, Result, from_net_error},
@@ -216,7 +215,7 @@ impl LocalMember {
             .await?;
 
         // Raise the applicant to the cluster's level, form the cluster if necessary, and add the applicant.
-                    self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
+        self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
         if roster.is_none() {
             self.raise_level(level).await?;
             let form = RosterChange::Form {

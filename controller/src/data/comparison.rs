@@ -18,16 +18,11 @@ pub(super) fn for_commit(
     measures: Option<pb::Measures>,
 ) -> Result<Option<Comparison>> {
     let measures = measures.unwrap_or_default();
-    
-    let zeroed = |tally: &Option<pb::Tally>| {
-        tally
-            .as_ref()
-            
-            .map_or(0, |tally| tally.zeroed)
-    };
+
+    let zeroed = |tally: &Option<pb::Tally>| tally.as_ref().map_or(0, |tally| tally.zeroed);
     Ok(Some(Comparison {
         is_exempt: is_exempt(view, source)?,
-tracks_items: true,
+        tracks_items: true,
         forgets_peaks: true,
         measures: Measures {
             zeroed: Zeroed {
@@ -57,7 +52,7 @@ pub(super) fn is_exempt(view: &impl Queries, source: &SourceRef) -> Result<bool>
 
 /// Converts and bounds the items of a backup.
 pub(super) fn inventory(wire: Option<pb::Inventory>) -> Option<Box<Inventory>> {
-let wire = wire?;
+    let wire = wire?;
     let fits = |path: &String| path.len() <= PROBLEM_TEXT_MAX;
     let items = wire.items.into_iter().filter(|item| fits(&item.path));
     let mut items: Vec<Item> = (items.take(ITEMS_MAX))

@@ -80,4 +80,3 @@ fn suspect_data(view: &impl Queries, source: &Source, incident: &Incident) -> Re
         .with_remedy(remedy)
     }))
 }
-

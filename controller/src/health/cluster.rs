@@ -49,8 +49,8 @@ impl Health {
         concerns.extend(self.migration_concern(view)?);
         self.check_recovery_objects(concerns);
         add_retention_pause_concerns(view, concerns)?;
-concerns.extend(super::outdated::agents(view, &*self.fleet)?);
-        
+        concerns.extend(super::outdated::agents(view, &*self.fleet)?);
+
         if let Some(exemption) = view.exemption(now)? {
             let text = format!(
                 "after the takeover, {} can restore, add hosts and reissue credentials without approval for another {}",

@@ -1,7 +1,11 @@
 //! Reports the agents whose protocol is too old for some jobs.
 
 use super::{Concern, kinds};
-use crate::{catalog::{CatalogView, Queries as _, query::paged}, error::Result, fleet::Fleet};
+use crate::{
+    catalog::{CatalogView, Queries as _, query::paged},
+    error::Result,
+    fleet::Fleet,
+};
 use holdfast_proto::protocol;
 
 pub(super) fn agents(view: &CatalogView, fleet: &dyn Fleet) -> Result<Vec<Concern>> {
@@ -14,8 +18,16 @@ pub(super) fn agents(view: &CatalogView, fleet: &dyn Fleet) -> Result<Vec<Concer
             Some(0) => "backups or restores",
             Some(_) => "restores or tests",
         };
-        let text = format!("agent {name} has version {}, and runs no {refused} until it is upgraded", agent.version);
-        concerns.push(Concern::new(kinds::agent_outdated(name), format!("outdated {name}"), "", text));
+        let text = format!(
+            "agent {name} has version {}, and runs no {refused} until it is upgraded",
+            agent.version
+        );
+        concerns.push(Concern::new(
+            kinds::agent_outdated(name),
+            format!("outdated {name}"),
+            "",
+            text,
+        ));
     }
     Ok(concerns)
 }

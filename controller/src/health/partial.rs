@@ -10,7 +10,7 @@ use crate::{
     selection::damage::copy_clause,
 };
 use holdfast_core::count_of;
-use holdfast_policy::selection::UNUSABLE_DATABASE;
+use holdfast_job::stored::PathProblem;
 
 /// A source is at risk if one of its databases may not be restorable.
 pub(super) fn unusable_database(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
@@ -18,7 +18,7 @@ pub(super) fn unusable_database(view: &CatalogView, latest: &Snapshot) -> Result
     let problem = latest
         .problems
         .iter()
-        .find(|problem| problem.reason.starts_with(UNUSABLE_DATABASE));
+        .find(|problem| PathProblem::of(&problem.reason) == PathProblem::UnusableDatabase);
     let Some(problem) = problem else {
         return Ok(None);
     };

@@ -14,7 +14,7 @@ use crate::{
     error::Result,
     policies::Policies,
 };
-use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_core::{Code, SourceRef, UnixMillis};
 use std::collections::BTreeMap;
 
 /// Time between two automatic test restores of a source.
@@ -85,7 +85,10 @@ pub(super) fn found_only_schema_flaws(view: &CatalogView, test: &TestSummary) ->
     let outcome = view.job(test.job)?.and_then(|job| job.outcome);
     Ok(outcome.is_some_and(|outcome| {
         !outcome.findings.is_empty()
-            && outcome.findings.iter().all(|finding| finding.is_about_schema())
+            && outcome
+                .findings
+                .iter()
+                .all(|finding| finding.code() == Code::Schema)
             && outcome.test.iter().all(|report| report.has_passed_data_checks())
     }))
 }

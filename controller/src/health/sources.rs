@@ -29,7 +29,7 @@ use crate::{
     scope::Scope,
     selection::damage::copy_clause,
 };
-use holdfast_core::{Name, UnixMillis, count_of, escape, timestamp};
+use holdfast_core::{Code, Name, UnixMillis, count_of, escape, timestamp};
 use holdfast_policy::items::Content;
 use jiff::tz::{Offset, TimeZone};
 
@@ -496,7 +496,7 @@ fn agent_warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern
     let mut findings = outcome.into_iter().flat_map(|outcome| outcome.findings);
     // Skip warnings with a fix: only anomalies have one, and they are reported separately.
     Ok(findings
-        .find(|finding| finding.what == "warning" && finding.fix.is_empty())
+        .find(|finding| finding.code() == Code::Warning && finding.fix.is_empty())
         .map(|finding| {
             let name = &latest.source;
             let text = format!("its last backup created a snapshot, but {}", finding.why);

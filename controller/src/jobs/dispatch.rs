@@ -1,10 +1,28 @@
 //! Offers queued jobs to connected agents, and abandons the attempts of agents that stop responding.
 
 use super::{Hub, admission::held_back};
-use crate::{catalog::{Actor, CatalogView, Command, Queries as _, apply::{is_extra_backup, policy_of_job}, model::{Job, JobState, JobWork, JobOutcome}, query::groups::{Condition, GroupQueries as _}}, error::{Error, Result}, fleet::Fleet as _, raft::Catalog, scheduling::{better_agent, waits_for_window}, wire::{wire_action, wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref, wire_restore, wire_source_restore, wire_test_restore}};
-use holdfast_core::{limits, ErrorKind};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries as _,
+        apply::is_extra_backup,
+        model::{Job, JobOutcome, JobState, JobWork, Purpose},
+        query::groups::{Condition, GroupQueries as _},
+    },
+    error::{Error, Result},
+    fleet::Fleet as _,
+    raft::Catalog,
+    scheduling::{better_agent, waits_for_window},
+    wire::{
+        wire_action, wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref,
+        wire_restore, wire_source_restore, wire_test_restore,
+    },
+};
+use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{host_limits, trace};
-use holdfast_proto::{v1::{BackupWork, CheckWork, JobOffer, PostgresSpec, SourceSpec, controller_message, job_offer}, protocol};
+use holdfast_proto::{
+    protocol,
+    v1::{BackupWork, CheckWork, JobOffer, PostgresSpec, SourceSpec, controller_message, job_offer},
+};
 use holdfast_specs::Settings;
 use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
@@ -101,7 +119,10 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     let Some(mut body) = build_offer(&catalog.view(), job, catalog.now())? else {
         return Ok(());
     };
-    if hub.protocol(&job.agent).is_some_and(|number| Some(number) < body.work.as_ref().map(protocol::needed_for)) {
+    if hub
+        .protocol(&job.agent)
+        .is_some_and(|number| Some(number) < body.work.as_ref().map(protocol::needed_for))
+    {
         return fail_for_outdated_agent(catalog, job).await;
     }
     if let Some(job_offer::Work::Backup(BackupWork { spec: Some(spec), .. })) = &mut body.work
@@ -140,7 +161,10 @@ async fn fail_for_outdated_agent(catalog: &Catalog, job: &Job) -> Result<()> {
 /// Whether a backup may have started because its stream needs a base. The catalog does not distinguish such a job from a
 /// scheduled one, so this includes all automatic backups of earlier leaders.
 fn may_be_unplanned_base(hub: &Hub, job: &Job) -> bool {
-    let is_automatic = job.requested_by == Actor::System.to_string() || policy_of_job(job).is_some();
+    let is_automatic = matches!(
+        job.purpose(),
+        Purpose::Automatic | Purpose::Scheduled(_) | Purpose::Extra(_)
+    );
     hub.is_unplanned_base(&job.source, job.id) || (is_automatic && job.created_at <= hub.created_at)
 }
 
@@ -173,7 +197,7 @@ fn without_full_read(job: &Job, mut spec: PostgresSpec) -> PostgresSpec {
 
 /// Builds the offer message. Returns `None` if the source has been deleted in the meantime.
 fn build_offer(view: &CatalogView, job: &Job, now: holdfast_core::UnixMillis) -> Result<Option<JobOffer>> {
-    let is_plan_step = job.requested_by.starts_with("plan/");
+    let is_plan_step = matches!(job.purpose(), Purpose::Plan(_));
     let work = match &job.work {
         JobWork::Backup => match view.source(&job.source)? {
             Some(source) => job_offer::Work::Backup(BackupWork {
@@ -196,9 +220,7 @@ fn build_offer(view: &CatalogView, job: &Job, now: holdfast_core::UnixMillis) ->
                 ..wire_cluster_restore(spec)
             })
         }
-        JobWork::RestoreSource(spec) if spec.target.starts_with(holdfast_proto::undo::TARGET_PREFIX) => {
-            job_offer::Work::SourceRestore(super::undo::offer(view, job, spec, now)?)
-        }
+        JobWork::Undo(undo) => job_offer::Work::Undo(super::undo::offer(view, job, undo, now)?),
         JobWork::RestoreSource(spec) => job_offer::Work::SourceRestore(wire_source_restore(spec)),
         JobWork::TestRestore(spec) => {
             let mut work = wire_test_restore(spec);

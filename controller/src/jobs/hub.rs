@@ -136,7 +136,8 @@ impl Hub {
     pub fn register(
         self: &Arc<Self>,
         agent: &Name,
-        boot_id: u64, protocol: u32,
+        boot_id: u64,
+        protocol: u32,
         messages: mpsc::Sender<ControllerMessage>,
     ) -> Registration {
         let mut state = self.state.lock();
@@ -149,7 +150,7 @@ impl Hub {
             queues: None,
             hooks: Vec::new(),
             has_automatic_tests: false,
-protocol,
+            protocol,
             is_under_pressure: false,
             scanner: None,
             probes: Arc::default(),
@@ -495,8 +496,8 @@ mod tests {
         let name: Name = "web1".parse().unwrap();
         let (first, mut first_end) = mpsc::channel(1);
         let (second, mut second_end) = mpsc::channel(1);
-        let old = hub.register(&name, 1, first);
-        let new = hub.register(&name, 1, second);
+        let old = hub.register(&name, 1, holdfast_proto::protocol::CURRENT, first);
+        let new = hub.register(&name, 1, holdfast_proto::protocol::CURRENT, second);
         assert!(
             first_end
                 .try_recv()

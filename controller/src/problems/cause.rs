@@ -4,6 +4,7 @@
 
 use super::kinds::{self, Kind};
 use holdfast_core::SourceRef;
+use holdfast_job::stored::BackupFailure;
 
 /// A message of at most this many bytes is its own cause.
 const SHORT_MAX: usize = 140;
@@ -18,8 +19,6 @@ const ADVICE: [&str; 8] = [
     "run `",
     "see ",
 ];
-/// The start of the error for a PostgreSQL server that does not accept a connection.
-const NO_POSTGRES: &str = "connect to the PostgreSQL server: error connecting to server: ";
 
 /// The cause of a problem that has only a message. The message is then shown too, so a shorter form is used only if it
 /// saves a quarter of the text.
@@ -34,32 +33,24 @@ pub(crate) fn of_message(text: &str) -> String {
 
 /// The kind of problem and the cause, for a backup of `source` that failed on `host`.
 pub(crate) fn of_failed_backup(error: &str, source: &SourceRef, host: &str) -> (Kind, String) {
-    let root = |reason: &str| {
-        let (path, rest) = error.strip_prefix("open root ")?.split_once(reason)?;
-        // The agent has its own advice for a root that looks like a pattern.
-        (!rest.contains("not patterns")).then_some(path)
-    };
-    if let Some(path) = root(": No such file or directory (os error 2)") {
-        let cause = format!("{path} does not exist on {host}");
-        return (kinds::root_missing(source), cause);
-    }
-    if let Some(path) = root(": Permission denied (os error 13)") {
-        let cause = format!("the agent on {host} has no permission to read {path}");
-        return (kinds::root_unreadable(source), cause);
-    }
-    if let Some(reason) = error.strip_prefix(NO_POSTGRES) {
-        let cause = format!("cannot connect to PostgreSQL: {}", shortened(reason));
-        return (kinds::server_unreachable(source), cause);
-    }
     let cause = shortened(error);
-    let kind = if cause.starts_with("agent.toml has no ") || cause.ends_with(" is not allowed on this host") {
-        kinds::source_not_configured(source)
-    } else if cause.starts_with("cannot connect to ") && cause.ends_with(": Connection refused") {
-        kinds::server_unreachable(source)
-    } else {
-        kinds::backup_failed(source)
-    };
-    (kind, cause)
+    match BackupFailure::of(error, &cause) {
+        BackupFailure::RootMissing { path } => (
+            kinds::root_missing(source),
+            format!("{path} does not exist on {host}"),
+        ),
+        BackupFailure::RootUnreadable { path } => (
+            kinds::root_unreadable(source),
+            format!("the agent on {host} has no permission to read {path}"),
+        ),
+        BackupFailure::DatabaseUnreachable(reason) => (
+            kinds::server_unreachable(source),
+            format!("cannot connect to PostgreSQL: {}", shortened(reason)),
+        ),
+        BackupFailure::ConnectionRefused => (kinds::server_unreachable(source), cause),
+        BackupFailure::NotConfigured => (kinds::source_not_configured(source), cause),
+        BackupFailure::Other => (kinds::backup_failed(source), cause),
+    }
 }
 
 /// Removes trailing advice and error numbers. Of a long chain of errors, keeps the outermost and the two innermost.

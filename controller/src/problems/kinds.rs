@@ -10,14 +10,20 @@ use std::fmt;
 /// The title and the next step of a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Kind {
+    /// The name of its row below.
+    pub code: &'static str,
     title: &'static str,
     next_step: String,
 }
 
 impl Kind {
-    fn new(title: &'static str, next_step: fmt::Arguments<'_>) -> Self {
+    fn new(code: &'static str, title: &'static str, next_step: fmt::Arguments<'_>) -> Self {
         let next_step = escape(&next_step.to_string());
-        Self { title, next_step }
+        Self {
+            code,
+            title,
+            next_step,
+        }
     }
 
     pub fn title(&self) -> &'static str {
@@ -32,7 +38,7 @@ impl Kind {
     pub fn or_reported(self, step: &str) -> Self {
         match step {
             "" => self,
-            _ => Self::new(self.title, format_args!("on that host, {step}")),
+            _ => Self::new(self.code, self.title, format_args!("on that host, {step}")),
         }
     }
 }
@@ -41,7 +47,7 @@ impl Kind {
 macro_rules! kinds {
     ($($name:ident($($argument:ident),*): $title:literal, $next_step:literal;)*) => {
         $(pub(crate) fn $name($($argument: impl fmt::Display),*) -> Kind {
-            Kind::new($title, format_args!($next_step $(, $argument = shell::word(&$argument.to_string()))*))
+            Kind::new(stringify!($name), $title, format_args!($next_step $(, $argument = shell::word(&$argument.to_string()))*))
         })*
 
         #[cfg(test)]

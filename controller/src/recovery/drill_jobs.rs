@@ -37,7 +37,7 @@ pub(super) fn resolve(
     let mut resolved = restore::resolve(view, tails, step, Goal::of(run, name), now, known_until)?;
     // Controllers with a lower feature level would store the job without its `options`, so their catalogs would differ
     // from the leader's.
-    
+
     let real_step = real_step(plan, name);
     let mut members = written_members(view, &plan.name, name)?.into_iter();
     for order in &mut resolved.jobs {

@@ -4,18 +4,17 @@ use super::{launch, step_order};
 use crate::{
     catalog::{
         CatalogView,
-        model::{Job, JobOutcome, JobState, JobWork},
+        model::{Job, JobOutcome, JobState},
     },
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     recovery::restore,
 };
-use holdfast_core::{Name, count_of, format_size};
-use holdfast_policy::{RestoreStep, format_duration};
+use holdfast_core::{Code, Name, count_of, format_size};
+use holdfast_job::stored;
+use holdfast_policy::format_duration;
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
-/// Precedes the step's name in a preflight finding that does not block the plan.
-const WARNING_PREFIX: &str = "warning: ";
 /// Pairs of a phrase in an agent's message that mentions a `holdfastctl restore` option, and its replacement, which
 /// names the equivalent key of a plan.
 const OPTION_REPLACEMENTS: [(&str, &str); 12] = [
@@ -113,12 +112,8 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
             _ => format!("step {}, {}", task.name, job.source),
         };
         let notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
-        for note in
-            notes.filter(|note| note.what != "result" && note.what != holdfast_policy::RecoveryPoint::FINDING)
-        {
-            // A note of the kind `plan` lists restored paths, which is ordinary output. It is a warning only if the
-            // target refused something.
-            if note.what != "plan" || note.why.starts_with("the target refused") {
+        for note in notes {
+            if !matches!(note.code(), Code::Result | Code::RecoveryPoint | Code::Plan) {
                 run.add_finding(Finding::new(
                     &subject,
                     &note.why,
@@ -126,18 +121,6 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
                     false,
                 ));
             }
-        }
-        // An older agent restores an isolated copy.
-        let mut notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
-        if matches!(job.work, JobWork::RestoreCluster(_))
-            && !notes.any(|note| note.why.starts_with(holdfast_postgres::PRODUCTION_NOTE))
-        {
-            run.add_finding(Finding::new(
-                &subject,
-                "archiving and subscriptions are disabled in the restored cluster, as is WAL streaming, so its new commits are not protected",
-                holdfast_postgres::RETURN_TO_PRODUCTION,
-                false,
-            ));
         }
     }
 }
@@ -197,20 +180,17 @@ fn record_success(
 fn record_preflight_findings(run: &mut Run, jobs: &[Job], agent: &Name) {
     let outcomes = jobs.iter().filter_map(|job| job.outcome.as_ref());
     for finding in outcomes.flat_map(|outcome| &outcome.findings) {
-        // `what` names the step, with a prefix if the finding is only a warning.
-        let (name, mut is_failure) = match finding.what.strip_prefix(WARNING_PREFIX) {
-            Some(name) => (name, false),
-            None => (finding.what.as_str(), true),
-        };
+        let name = stored::step_of(&finding.what);
+        let mut is_failure = !matches!(finding.code(), Code::StepWarning | Code::StepObstacle);
         let task = launch::examined_tasks(run).find(|(task, _)| task.name == name);
         let (mut problem, mut remedy) = (finding.why.as_str(), finding.fix.as_str());
         // An obstacle is a problem with the target's present state. It fails the check unless an earlier step may
-        // remove it. Its text has the form `problem; remedy`.
-        if let Some(obstacle) = problem.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {
+        // remove it.
+        if finding.code() == Code::StepObstacle {
             if task.is_some_and(|(task, _)| step_order::may_be_prepared(run, task, agent)) {
                 remedy = "the step succeeds only if an earlier step changes that";
             } else {
-                (problem, remedy) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
+                (problem, remedy) = stored::obstacle_of(problem);
                 is_failure = true;
             }
         }

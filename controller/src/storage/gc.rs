@@ -495,7 +495,6 @@ impl Gc {
         if view
             .gc_run()?
             .is_some_and(|run| now.saturating_sub(run.started_at) > LONG_RUN_MS)
-            
         {
             let command = Command::Maintenance(MaintenanceChange::EndLongCollection);
             self.catalog.propose(Actor::System, None, command).await?;

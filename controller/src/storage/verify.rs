@@ -89,6 +89,7 @@ impl Report {
         tracing::warn!(object, problem, "verification found problems");
         self.summary.findings += 1;
         let finding = pb::Finding {
+            is_unverified: false,
             object: object.to_owned(),
             problem: problem.chars().take(PROBLEM_LEN_MAX).collect(),
             snapshots: snapshots

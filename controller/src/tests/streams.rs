@@ -188,15 +188,13 @@ fn entries_of_level_1_are_replayed_by_its_rules() {
     // A leader of an earlier release can propose any file name. At cluster level 1, the members record a range entry as
     // WAL.
     let append = world.next_page(7, &entry(0));
-    
+
     world.ok(append);
     assert_eq!(world.stream_journal().last_file, entry(0));
     world.ok(Command::Roster(RosterChange::Upgrade { level: 2 }));
     world.ok(Command::Roster(RosterChange::Upgrade { level: 1 }));
     world.ok(put_postgres(Some(Streaming::Sync)));
     assert!(world.followed().is_followed());
-    }));
-    assert!(crate::catalog::level::detects_anomalies(&world.kv).unwrap());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 ///
 /// Names lack the prefix `holdfast-`. A word in capitals is a [`role`]; a crate's own row replaces that of its role.
 const ALLOWED: &str = "\
-proto:
+proto: core job
 core:
 version:
 test-features:
@@ -16,13 +16,13 @@ test-selection:
 fs:
 repo: core
 notify: core
-policy: core
+policy: core job
 job: core
 postgres: core job
 process: core
-store: core repo
+store: core job repo
 net: core fs job proto
-recovery: core policy
+recovery: core job policy
 kind: core policy
 SPEC: core kind policy
 specs: kind SPEC
@@ -49,7 +49,8 @@ tonic prost: core job repo policy postgres recovery logs kind SPEC specs store n
 rustls: core repo policy postgres kind SPEC specs
 rustix: policy postgres logs kind SPEC specs
 tracing: repo policy postgres kind SPEC specs
-clap axum: client kind SPEC specs";
+clap: job kind SPEC specs
+axum: client job kind SPEC specs";
 
 /// The storage engine and Raft, which only the controller's crates use.
 const CONTROLLER_ONLY: [&str; 2] = ["sled", "openraft"];

@@ -11,6 +11,7 @@
 mod cycles;
 mod kind_names;
 mod layers;
+mod messages;
 mod tokens;
 
 use std::{

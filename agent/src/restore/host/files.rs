@@ -6,11 +6,9 @@ use super::{
     services,
 };
 use crate::restore::{consent::Consent, history};
-use holdfast_core::{Accounts, Fault, Result, fault};
-use holdfast_engine::{
-    blocking::blocking, job_context::JobContext, restore::describe_problems, restore_job, sources::finding,
-};
-use holdfast_proto::v1::{JobResult, RestoreSpec};
+use holdfast_core::{Accounts, Code, Fault, Result, fault};
+use holdfast_engine::{blocking::blocking, job_context::JobContext, restore::describe_problems, restore_job};
+use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_restore::{
     AllowedTargets, RestoreOptions, RestoreReport, Snapshot, list_first, restore, restorer::ABSENT_DIR,
@@ -255,7 +253,10 @@ pub(super) async fn run(
             )
         }));
     }
-    let notes = notes.into_iter().flatten().map(|note| finding("note", note, ""));
+    let notes = notes
+        .into_iter()
+        .flatten()
+        .map(|note| CheckFinding::new(Code::Note, note));
     Ok(JobResult {
         snapshot: spec.snapshot.clone(),
         stats: Some(restore_job::restore_stats(&report)),

@@ -42,6 +42,7 @@ pub(super) async fn run(
             summary,
             notes,
             counts,
+            ..
         }) => {
             findings.checked("load", 0, summary);
             if counts.contains_key(STREAM_NOT_TESTED) {

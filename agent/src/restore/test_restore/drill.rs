@@ -8,7 +8,7 @@ mod servers;
 
 use super::files::{check_space, make_target};
 use crate::{kinds, restore::replay};
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, Result, SourceRef, count_of, fault};
+use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Name, Result, SourceRef, count_of, fault};
 use holdfast_driver_postgres::{jobs::drill as postgres_drill, restore::Backup};
 use holdfast_engine::{
     blocking::blocking,
@@ -95,7 +95,7 @@ pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResu
         driver.clean_up_drill(context, &plan).await?;
     }
     Ok(succeeded(sources::findings(
-        "result",
+        Code::Result,
         vec!["removed the scratch data".into()],
     )))
 }
@@ -192,9 +192,9 @@ async fn restore_files(
             summary = report.summary;
         }
     }
-    let mut findings: Vec<_> = sources::findings("result", vec![summary]).collect();
+    let mut findings: Vec<_> = sources::findings(Code::Result, vec![summary]).collect();
     findings.extend(recovery_point);
-    findings.extend(sources::findings("note", notes));
+    findings.extend(sources::findings(Code::Note, notes));
     Ok(JobResult {
         stats: Some(stats),
         ..succeeded(findings)

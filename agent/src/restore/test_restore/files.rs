@@ -2,7 +2,7 @@
 
 use super::databases;
 use crate::kinds;
-use holdfast_core::{Result, count_of, fault};
+use holdfast_core::{Code, Result, count_of, fault};
 use holdfast_engine::{
     job_context::JobContext,
     restore::describe_problems,
@@ -132,7 +132,8 @@ pub(super) fn make_target(scratch: &Scratch) -> Result<PathBuf> {
 fn add_differences(findings: &mut Findings, differences: Problems) {
     findings.add_unlisted(differences.count - differences.listed.len() as u64);
     for difference in differences.listed {
-        findings.add(
+        findings.add_coded(
+            Code::TestHost,
             shown(&difference.path),
             difference.reason,
             "check the disk and the file system of `scratch` in agent.toml",

@@ -1,18 +1,16 @@
-//! The restore job that undoes a deletion of files.
+//! The job that undoes a deletion of files.
 
 use crate::kinds;
-use holdfast_core::{Result, SnapshotId, SourceRef, count_of, fault};
+use holdfast_core::{Code, Result, SnapshotId, SourceRef, count_of, fault};
 use holdfast_engine::{
     job_context::JobContext,
     restore::{describe_problems, privileges_finding},
     restore_job,
     sources::findings,
 };
-use holdfast_proto::v1::{JobResult, SourceRestoreSpec};
-use holdfast_restore::{
-    Progress, RestoreOptions, Snapshot, shown,
-    undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
-};
+use holdfast_job::undo::Deletion;
+use holdfast_proto::v1::JobResult;
+use holdfast_restore::{Progress, RestoreOptions, Snapshot, shown, undo::files::Lost};
 use std::{os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
 
 /// Maximum numbers of restored and of recreated paths that are reported. The controllers see them, and keep 16 findings.
@@ -23,13 +21,13 @@ const LISTED_RECREATED_MAX: usize = 8;
 pub(crate) async fn run(
     context: &JobContext,
     source: &SourceRef,
-    spec: &SourceRestoreSpec,
-    request: &Request,
+    deletion: &Deletion,
+    commit: bool,
 ) -> Result<JobResult> {
-    let snapshot = open(context, source, restore_job::snapshot_id(&spec.snapshot)?).await?;
-    let next = open(context, source, request.undo_until).await?;
+    let snapshot = open(context, source, deletion.snapshots[0]).await?;
+    let next = open(context, source, deletion.snapshots[1]).await?;
     let mut lost = Lost::between(&snapshot, &next).await?;
-    for [before, after] in &request.deleted_again {
+    for [before, after] in &deletion.deleted_again {
         let (before, after) = (
             open(context, source, *before).await?,
             open(context, source, *after).await?,
@@ -38,14 +36,14 @@ pub(crate) async fn run(
     }
     // The audit log and an approval name the target.
     let common_dir = lost.common_dir().map(|dir| shown(dir.as_os_str().as_bytes()));
-    if common_dir.is_some_and(|dir| !Path::new(&dir).starts_with(&spec.target)) {
+    if common_dir.is_some_and(|dir| !Path::new(&dir).starts_with(&deletion.directory)) {
         return Err(fault::invalid("the deleted files are not below the job's target"));
     }
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         allowed: Some(restore_job::allowed_targets(context)),
         unprivileged: !kinds::restores_privileges(context, &snapshot),
-        ..restore_job::options(context, &progress, spec.dry_run)
+        ..restore_job::options(context, &progress, !commit)
     };
     let mut undone = tokio::select! {
         undone = lost.restore(&snapshot, options) => undone?,
@@ -71,12 +69,12 @@ pub(crate) async fn run(
     undone.examples.truncate(LISTED_RESTORED_MAX);
     undone.recreated.listed.truncate(LISTED_RECREATED_MAX);
     Ok(JobResult {
-        snapshot: spec.snapshot.clone(),
+        snapshot: deletion.snapshots[0].as_bytes().to_vec().into(),
         stats: Some(restore_job::restore_stats(report)),
-        findings: findings(COUNTS_FINDING, vec![format!("{counts:?}")])
-            .chain(findings("note", notes.into_iter().flatten().collect()))
-            .chain(findings(RESTORED_FINDING, undone.examples))
-            .chain(findings(RECREATED_FINDING, undone.recreated.listed))
+        findings: findings(Code::UndoCounts, vec![format!("{counts:?}")])
+            .chain(findings(Code::Note, notes.into_iter().flatten().collect()))
+            .chain(findings(Code::UndoRestored, undone.examples))
+            .chain(findings(Code::UndoRecreated, undone.recreated.listed))
             .collect(),
         ..restore_job::completed_result((report.problems.count > 0).then(|| describe_problems(report)))
     })

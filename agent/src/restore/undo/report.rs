@@ -1,9 +1,9 @@
 //! Reduces the results of an undo to what the controllers may see and store: the names of objects, and counts.
 
 use holdfast_core::{Fault, exact_time};
+use holdfast_job::undo::REPORT_MAX;
 use holdfast_job::undo::Report;
 use holdfast_net::durable;
-use holdfast_proto::undo::REPORT_MAX;
 use holdfast_restore::events::Findings;
 use serde_json::json;
 use std::{cmp::Reverse, path::Path};

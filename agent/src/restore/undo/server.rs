@@ -4,7 +4,7 @@
 
 use super::{permission, report};
 use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Result, SnapshotId, SourceRef, StreamPosition, UnixMillis,
+    Code, Fault, HasKind as _, Result, SnapshotId, SourceRef, StreamPosition, UnixMillis,
     fault::{self, not_found, unsupported},
 };
 use holdfast_driver_postgres::{events::scan_wal, restore::Backup};
@@ -17,18 +17,14 @@ use holdfast_engine::{
     setup::protect::host::remove_file,
     test_restore::scratch::Scratch,
 };
-use holdfast_job::undo::{Order, Report};
-use holdfast_proto::{
-    undo::REPORT_FINDING,
-    v1::{CheckFinding, JobResult, SourceRestoreSpec},
-};
+use holdfast_job::undo::{Order, Report, Search};
+use holdfast_proto::v1::{CheckFinding, JobResult};
 use holdfast_restore::{
     Journal, Snapshot, StreamReader,
     client::Events,
     events::{Filter, Findings, HISTORY_MS, Query, findings::finished_at},
     undo::driver::{Backups, History, Request},
 };
-use serde::{Deserialize, de::DeserializeOwned};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -37,32 +33,14 @@ use std::{
 /// The period of a list by default.
 const DEFAULT_PERIOD_MS: u64 = 24 * 3_600_000;
 
-/// The options that the controller adds.
-#[derive(Deserialize)]
-struct Spec {
-    bases: Vec<SnapshotId>,
-    list: bool,
-    is_overdue: bool,
-}
-
-/// The options of a list, as those of `holdfastctl events`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ListOptions {
-    since: Option<UnixMillis>,
-    until: Option<UnixMillis>,
-    threshold: Option<u64>,
-    table: Option<String>,
-    all: bool,
-}
-
-struct Job<'j> {
+pub(super) struct Job<'j> {
     context: &'j JobContext,
     source: &'j SourceRef,
     bases: Vec<SnapshotId>,
     journal: Journal,
     login: UndoLogin,
-    commit: bool,
+    /// The preferred base.
+    newest: Snapshot,
 }
 
 #[async_trait::async_trait]
@@ -107,62 +85,42 @@ pub(crate) fn scratch_root(config: &Config) -> PathBuf {
         .unwrap_or_else(|| default_scratch(&config.state_dir))
 }
 
-fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
-    serde_json::from_str(json).map_err(|error| fault::invalid(format!("the options are not valid: {error}")))
-}
-
-/// `options` are those of the request.
-pub(crate) async fn run(
-    context: &JobContext,
-    source: &SourceRef,
-    spec: &SourceRestoreSpec,
-    options: &str,
-) -> Result<JobResult> {
-    let (
-        login,
-        Spec {
+impl<'j> Job<'j> {
+    /// Checks the permission of the host's owner, and opens the source's backups.
+    pub async fn open(
+        context: &'j JobContext,
+        source: &'j SourceRef,
+        bases: &[impl AsRef<[u8]>],
+    ) -> Result<Self> {
+        let login = permission::read(&context.config, source)?;
+        let bases = bases.iter().map(|id| restore_job::snapshot_id(id.as_ref()));
+        let bases: Vec<SnapshotId> = bases.collect::<Result<_>>()?;
+        let first = bases
+            .first()
+            .ok_or_else(|| not_found("the source has no usable snapshot"))?;
+        let opened = restore_job::open(context, *first).await?;
+        opened.check_source(source)?;
+        let journal = restore_job::journal::journal(source, &opened, &context.state.keys_for(source)).await?;
+        Ok(Self {
+            context,
+            source,
             bases,
-            list,
-            is_overdue,
-        },
-    ) = (permission::read(&context.config, source)?, parse(&spec.options)?);
-    if is_overdue {
-        return Err(fault::timeout(
-            "nothing was changed, because the job waited too long for this agent; repeat the command",
-        ));
+            journal,
+            login,
+            newest: opened.snapshot,
+        })
     }
-    let first = bases
-        .first()
-        .ok_or_else(|| Fault::new(ErrorKind::NotFound, "the source has no usable snapshot"))?;
-    let opened = restore_job::open(context, *first).await?;
-    opened.check_source(source)?;
-    let journal = restore_job::journal::journal(source, &opened, &context.state.keys_for(source)).await?;
-    let job = Job {
-        context,
-        source,
-        bases,
-        journal,
-        login,
-        commit: !spec.dry_run,
-    };
-    let report = if list {
-        report::of_events(&job.list(&opened.snapshot, parse(options)?).await?)
-    } else {
-        report::of_undo(job.undo(parse(options)?).await?)
-    };
-    Ok(JobResult {
-        snapshot: spec.snapshot.clone(),
-        findings: vec![CheckFinding {
-            what: REPORT_FINDING.into(),
-            why: report,
-            fix: String::new(),
-        }],
-        ..restore_job::completed_result(None)
-    })
-}
 
-impl Job<'_> {
-    async fn list(&self, newest: &Snapshot, options: ListOptions) -> Result<Findings> {
+    pub fn result(&self, report: String) -> JobResult {
+        JobResult {
+            snapshot: self.newest.root().clear.snapshot.as_bytes().to_vec().into(),
+            findings: vec![CheckFinding::new(Code::UndoReport, report)],
+            ..restore_job::completed_result(None)
+        }
+    }
+
+    pub async fn list(&self, options: Search) -> Result<Findings> {
+        let newest = &self.newest;
         let since = options.since.unwrap_or_else(|| {
             holdfast_core::unix_millis(holdfast_core::now()).saturating_sub(DEFAULT_PERIOD_MS)
         });
@@ -201,8 +159,8 @@ impl Job<'_> {
         scanned.map_err(Fault::from)
     }
 
-    async fn undo(&self, mut order: Order) -> Result<Report> {
-        order.check().map_err(|reason| fault::invalid(reason))?;
+    pub async fn undo(&self, mut order: Order, commit: bool) -> Result<Report> {
+        order.check().map_err(fault::invalid)?;
         let (dir, id) = (
             permission::dir(&self.context.config, self.source),
             self.context.job,
@@ -216,7 +174,9 @@ impl Job<'_> {
         let mut conflicts = dir.join(format!("conflicts-{id}.jsonl"));
         let root = scratch_root(&self.context.config);
         let scratch = blocking(move || Scratch::make(&root, id)).await?;
-        let result = self.run_undoer(order, scratch.fd_path(), &conflicts).await;
+        let result = self
+            .run_undoer(order, commit, scratch.fd_path(), &conflicts)
+            .await;
         if let Err(error) = blocking(move || scratch.remove()).await {
             tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
         }
@@ -235,7 +195,13 @@ impl Job<'_> {
         Ok(report)
     }
 
-    async fn run_undoer(&self, order: Order, job_dir: PathBuf, conflicts: &Path) -> Result<Report> {
+    async fn run_undoer(
+        &self,
+        order: Order,
+        commit: bool,
+        job_dir: PathBuf,
+        conflicts: &Path,
+    ) -> Result<Report> {
         let undoer = holdfast_drivers::agent_undoers()
             .find(|undoer| undoer.accepts(&order))
             .ok_or_else(|| unsupported("this event cannot be undone in a server"))?;
@@ -244,9 +210,9 @@ impl Job<'_> {
             order,
             history: self,
             temporary_dir: scratch_root(config),
-            options: restore_job::options(self.context, &Arc::default(), !self.commit),
+            options: restore_job::options(self.context, &Arc::default(), !commit),
         };
         let prepared = undoer.prepare_job(request, config, &self.login, job_dir).await;
-        prepared?.run(self, self.commit, Some(conflicts)).await
+        prepared?.run(self, commit, Some(conflicts)).await
     }
 }

@@ -55,15 +55,11 @@ impl AgentRestore {
                 job_id(&cluster.call(Control::run_cluster_restore, &request).await?.job)
             }
             Spec::Files(spec) => {
-                // A restore with options goes into `restore_with_options`. Older peers then reject the request, whereas
-                // in `restore` they would silently ignore the options.
-                let has_options = spec.options.is_some();
                 let request = v1::RunRestoreRequest {
                     request_id,
                     agent,
-                    restore: (!has_options).then(|| spec.clone()),
-                    restore_with_options: has_options.then(|| spec.clone()),
-                    source_restore: None,
+                    restore: Some(spec.clone()),
+                    ..v1::RunRestoreRequest::default()
                 };
                 job_id(&cluster.call(Control::run_restore, &request).await?.job)
             }
@@ -161,7 +157,7 @@ fn postgres_spec(
         }
         .into(),
         accept_loss: options.accept_loss,
-        no_space_check: files.no_space_check,
+        no_space_check: options.no_space_check,
         start: options.start,
         instant: options.instant,
         production: options.production,
@@ -177,7 +173,7 @@ fn files_spec(request: &RestoreRequest, snapshot: Bytes) -> Result<v1::RestoreSp
         keep_newer: files.keep_newer,
         only_missing: files.only_missing,
         overwrite: files.overwrite,
-        no_space_check: files.no_space_check,
+        no_space_check: request.recovery.no_space_check,
         strip_prefix: utf8_path(files.strip_prefix.clone().unwrap_or_default().as_os_str())?,
     };
     Ok(v1::RestoreSpec {

@@ -1,6 +1,6 @@
 //! A restore to this machine, as files or as a PostgreSQL data directory.
 
-use super::{FileOptions, RecoveryOptions, find_postgres_backup};
+use super::{FileOptions, RecoveryOptions, Resolved, directory, find_postgres_backup};
 use holdfast_core::{
     Result,
     fault::{conflict, invalid, io},
@@ -96,6 +96,18 @@ impl LocalRestore {
         self.delete_except = Some(excludes);
     }
 
+    pub fn resolved(&self) -> Resolved {
+        Resolved {
+            changes_database: self.backup.is_some() && self.files.in_place,
+            ..Resolved::new(
+                &self.snapshot,
+                None,
+                directory(&self.target),
+                self.recover_to.as_ref().into(),
+            )
+        }
+    }
+
     /// The options for [`Self::run`], with new progress counters and a new cancellation flag. The caller may add listeners.
     pub fn options(&self) -> RestoreOptions {
         let files = &self.files;
@@ -106,7 +118,7 @@ impl LocalRestore {
             }),
             if_exists: IfExists::of(files.keep_newer, files.only_missing),
             overwrite: files.overwrite,
-            no_space_check: files.no_space_check,
+            no_space_check: self.recovery.no_space_check,
             in_place: files.in_place,
             delete: self.delete_except.is_some(),
             excludes: self.delete_except.clone().unwrap_or_default(),
@@ -149,7 +161,7 @@ impl LocalRestore {
             recover_to: self.recover_to.clone(),
             guards_tablespaces: true,
             accept_loss: self.recovery.accept_loss,
-            checks_space: !self.files.no_space_check,
+            checks_space: !self.recovery.no_space_check,
             allowed: None,
             role: if self.recovery.production {
                 postgres::local_replacement(&self.snapshot)

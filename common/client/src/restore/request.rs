@@ -1,6 +1,7 @@
-//! The parameters of a restore, independent of how the user entered them.
+//! The request for a restore. The command line and the console both parse their options into these types.
 
 use crate::address::{Address, parse_at, parse_time};
+use clap::{Args, ValueEnum};
 use holdfast_core::{Name, Result, StreamPosition, fault::invalid};
 use holdfast_driver_postgres::restore::{
     Lsn, NO_ARCHIVE, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
@@ -25,21 +26,62 @@ pub struct RestoreRequest {
     pub recovery: RecoveryOptions,
 }
 
-/// Which files are restored, and how. The fields correspond to the options of `holdfastctl restore`.
-#[derive(Debug, Clone, Default)]
+/// Options that select the files to restore, their destination, and the handling of existing files.
+#[derive(Debug, Clone, Default, Args)]
 pub struct FileOptions {
+    /// Restore only this path, or the paths that match a pattern (*, ?, or ** for any number of directories). May be
+    /// repeated.
+    #[arg(long = "path")]
     pub paths: Vec<OsString>,
+    /// Relocate a PostgreSQL tablespace, as OID=DIR, NAME=DIR or LOCATION=DIR. May be repeated. Other tablespaces
+    /// return to their original locations, which must be empty.
+    #[arg(
+        long = "tablespace",
+        value_name = "TABLESPACE=DIR",
+        conflicts_with = "paths",
+        help_heading = "PostgreSQL"
+    )]
     pub tablespaces: Vec<OsString>,
-    /// Restore plain files, whatever the source kind (`--layout files`).
-    pub as_files: bool,
+    /// Layout of the restored data. By default, a PostgreSQL or Redis backup becomes a data directory that a server can
+    /// start from.
+    #[arg(long, default_value = "auto")]
+    pub layout: RestoreLayout,
+    /// Restore over existing files, replacing those that differ, or resume an interrupted restore. For files and
+    /// PostgreSQL, only the data that differs is fetched.
+    #[arg(long)]
     pub in_place: bool,
+    /// Restore ownership by numeric UID and GID instead of by name.
+    #[arg(long)]
     pub numeric_owner: bool,
+    /// Restore the contents of this snapshot directory directly into --to, without its leading path.
+    #[arg(long, value_name = "DIR")]
     pub strip_prefix: Option<PathBuf>,
+    /// With --in-place: replace only files whose modification time is earlier than in the snapshot.
+    #[arg(long, requires = "in_place", conflicts_with = "only_missing")]
     pub keep_newer: bool,
+    /// With --in-place: restore only missing files and keep all existing ones.
+    #[arg(long, requires = "in_place")]
     pub only_missing: bool,
+    /// With --in-place: overwrite large files directly, without a temporary copy. This writes less, but after an
+    /// interruption those files are unusable until the restore is repeated.
+    #[arg(long, requires = "in_place")]
     pub overwrite: bool,
+    /// Show the plan without changing anything.
+    #[arg(long)]
     pub dry_run: bool,
-    pub no_space_check: bool,
+    /// Do not ask for confirmation.
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+/// The layout of the restored data.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum RestoreLayout {
+    /// Choose the layout from the source kind.
+    #[default]
+    Auto,
+    /// Restore plain files under their paths in the snapshot.
+    Files,
 }
 
 impl FileOptions {
@@ -50,7 +92,7 @@ impl FileOptions {
 
     /// Whether the complete snapshot is restored in the layout of its source kind.
     pub fn is_whole(&self) -> bool {
-        self.paths.is_empty() && !self.as_files
+        self.paths.is_empty() && self.layout == RestoreLayout::Auto
     }
 
     /// Rejects options that do not apply to this restore, which is of a PostgreSQL cluster if `is_postgres` is set, and
@@ -77,31 +119,106 @@ impl FileOptions {
     }
 }
 
-/// The PostgreSQL recovery target and settings. The fields correspond to the options of `holdfastctl restore`.
-#[derive(Debug, Clone, Default)]
+/// The recovery target of a PostgreSQL backup with archived WAL. The default is the end of the WAL, or for
+/// SOURCE@SNAPSHOT the end of that backup.
+#[derive(Debug, Clone, Default, Args)]
 pub struct RecoveryOptions {
+    /// Restore to a point in time, given with a time zone. PostgreSQL and continuous sources recover every change
+    /// up to that time; other sources use the newest snapshot at that time.
+    #[arg(long, value_name = "TIME", group = "target")]
     pub at: Option<String>,
-    /// The position of a Redis flush, before which replay stops.
+    /// The position of an event in a stream, before which replay stops.
+    #[arg(skip)]
     pub before: Option<StreamPosition>,
+    /// Recover to the end of this transaction.
+    #[arg(long, value_name = "XID", group = "target", help_heading = "PostgreSQL")]
     pub xid: Option<u64>,
+    /// Recover to this WAL position.
+    #[arg(long, value_name = "X/X", group = "target", help_heading = "PostgreSQL")]
     pub lsn: Option<String>,
+    /// Recover to a restore point created with pg_create_restore_point.
+    #[arg(long, value_name = "NAME", group = "target", help_heading = "PostgreSQL")]
     pub name: Option<String>,
+    /// Recover to the end of the backup; the default for SOURCE@SNAPSHOT.
+    #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub immediate: bool,
+    /// Recover to the end of the WAL or of a continuous source's stream; the default for SOURCE.
+    #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub latest: bool,
+    /// Recover even if some WAL cannot be used; the restored copy then lacks those changes. This covers WAL that may
+    /// still be in an agent's spool, WAL after a corrupt record, and unarchived WAL of the replaced cluster that
+    /// follows a gap, is on a newer timeline or diverges from the archive. For a continuous source, accept a target in a gap or in a
+    /// period whose times are uncertain.
+    #[arg(long, help_heading = "PostgreSQL")]
     pub accept_loss: bool,
+    /// Skip the free-space check, for example on a compressing file system.
+    #[arg(long)]
+    pub no_space_check: bool,
+    /// Stop just before the target time, transaction or position.
+    #[arg(long, requires = "target", help_heading = "PostgreSQL")]
     pub exclusive: bool,
-    /// `None` promotes the server.
-    pub action: Option<TargetAction>,
+    /// What the server does when it reaches the target.
+    #[arg(long, default_value = "promote", help_heading = "PostgreSQL")]
+    pub action: Action,
+    /// Timeline to follow: latest, current (the backup's timeline) or a number.
+    #[arg(long, value_parser = timeline, help_heading = "PostgreSQL")]
     pub timeline: Option<TargetTimeline>,
+    /// Restore as a standby, which keeps replaying WAL from its primary or from --restore-command.
+    #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub standby: bool,
+    /// With --standby: the connection string of the primary (primary_conninfo). Keep passwords in a passfile.
+    #[arg(
+        long,
+        value_name = "CONNINFO",
+        requires = "standby",
+        help_heading = "PostgreSQL"
+    )]
     pub primary: Option<String>,
+    /// With --standby: the command that fetches archived WAL, such as "/usr/bin/holdfast-agent wal fetch --standby
+    /// --source db1/main %f %p".
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        requires = "standby",
+        help_heading = "PostgreSQL"
+    )]
     pub restore_command: Option<String>,
+    /// Start a PostgreSQL or Redis server on the restored directory and wait until it is ready. With --dry-run, try
+    /// the start without the data.
+    #[arg(long)]
     pub start: bool,
-    /// Start the server before its data has been fetched.
-    pub instant: bool,
-    pub server_options: Option<String>,
-    /// Do not isolate the restored server, because it replaces the original.
+    /// Restore the replacement of a failed server instead of an isolated copy. PostgreSQL then runs its subscriptions
+    /// and background jobs and can be streamed. On the original's host and in its directory, it also archives WAL.
+    #[arg(long, conflicts_with = "standby", help_heading = "PostgreSQL")]
     pub production: bool,
+    /// With --start: start PostgreSQL before its data has been fetched. Blocks are fetched on demand and in the
+    /// background, and one short restart then leaves an ordinary data directory. Requires FUSE.
+    #[arg(long, requires = "start", help_heading = "PostgreSQL")]
+    pub instant: bool,
+    /// With --start: options for the server, such as "-c port=5433" (PostgreSQL) or "--port 6380" (Redis).
+    #[arg(long, value_name = "OPTIONS", requires = "start", allow_hyphen_values = true)]
+    pub server_options: Option<String>,
+}
+
+/// What a server does when it reaches the recovery target.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Action {
+    /// Accept writes on a new timeline.
+    #[default]
+    Promote,
+    /// Pause recovery and accept read-only queries.
+    Pause,
+    /// Shut down.
+    Shutdown,
+}
+
+fn timeline(text: &str) -> Result<TargetTimeline, String> {
+    match text {
+        "latest" => Ok(TargetTimeline::Latest),
+        "current" => Ok(TargetTimeline::Current),
+        number => (number.parse().map(TargetTimeline::Is))
+            .map_err(|_| format!("{text:?} is not a valid timeline; use latest, current or a number")),
+    }
 }
 
 impl RecoveryOptions {
@@ -167,7 +284,11 @@ impl RecoveryOptions {
     }
 
     pub(super) fn target_action(&self) -> TargetAction {
-        self.action.unwrap_or(TargetAction::Promote)
+        match self.action {
+            Action::Promote => TargetAction::Promote,
+            Action::Pause => TargetAction::Pause,
+            Action::Shutdown => TargetAction::Shutdown,
+        }
     }
 }
 

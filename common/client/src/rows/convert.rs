@@ -139,7 +139,7 @@ infallible! {
     u64 => Option<u64> = non_zero,
     u64 => Option<String> = time,
     Bytes => String = hex::encode,
-    v1::CheckFinding => job_records::CheckFinding = From::from,
+    v1::CheckFinding => holdfast_job::finding::Finding = From::from,
     v1::DamagedBlock => job_records::DamagedBlock = From::from,
     v1::RestoredTablespace => job_records::RestoredTablespace = From::from,
     v1::RunStats => job_records::RunStats = From::from,

@@ -93,7 +93,9 @@ fn kind_of(offer: &JobOffer) -> &'static str {
         Some(Work::TestRestore(_)) => "test-restore",
         Some(Work::DrillRestore(_)) => "drill-restore",
         Some(Work::DrillCleanup(_)) => "drill-cleanup",
-        Some(Work::Restore(_) | Work::ClusterRestore(_) | Work::SourceRestore(_)) => "restore",
+        Some(Work::Restore(_) | Work::ClusterRestore(_) | Work::SourceRestore(_) | Work::Undo(_)) => {
+            "restore"
+        }
         None => "job",
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     lease::Outage,
     state::{State, parse_local_name},
 };
-use holdfast_core::{ErrorKind, Fault, Result, SnapshotId, SourceRef, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Result, SnapshotId, SourceRef, fault};
 use holdfast_net::durable;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::command::{Invocation, Process};
@@ -232,9 +232,8 @@ async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>, was_killed: Arc<
 
 /// Returns a finding if the command cannot be started.
 pub fn finding(invocation: &Invocation) -> Option<CheckFinding> {
-    Some(CheckFinding {
-        what: "command".into(),
-        why: invocation.check().err()?.message,
-        fix: "correct agent.toml and reload the agent".into(),
-    })
+    Some(
+        CheckFinding::about(Code::Problem, "command", invocation.check().err()?.message)
+            .with_fix("correct agent.toml and reload the agent"),
+    )
 }

@@ -1,7 +1,7 @@
 //! Collects the findings of a test restore and the outcome of each check. All findings are counted, but only the first
 //! ones are listed.
 
-use crate::sources::finding;
+use holdfast_core::Code;
 use holdfast_proto::v1::{CheckFinding, TestCheck};
 
 /// Maximum number of listed findings. The first ones show what is wrong, and the full list might not fit in a job
@@ -22,9 +22,21 @@ pub struct Findings {
 impl Findings {
     /// Adds a finding: the affected object (`what`), its problem (`why`) and the remedy (`fix`).
     pub fn add(&mut self, what: impl Into<String>, why: impl Into<String>, fix: impl Into<String>) {
+        self.add_coded(Code::Problem, what, why, fix);
+    }
+
+    /// Adds a finding that is not about the snapshot's data.
+    pub fn add_coded(
+        &mut self,
+        code: Code,
+        what: impl Into<String>,
+        why: impl Into<String>,
+        fix: impl Into<String>,
+    ) {
         self.count += 1;
         if self.listed.len() < LISTED_MAX {
-            self.listed.push(finding(what, why, fix));
+            self.listed
+                .push(CheckFinding::about(code, what, why).with_fix(fix));
         }
     }
 

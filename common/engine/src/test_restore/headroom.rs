@@ -238,7 +238,7 @@ mod tests {
             ) {
                 (Err(error), Some(text)) => {
                     assert!(
-                        error.kind() == ErrorKind::NoSpace && error.to_string().contains(text),
+                        error.kind == ErrorKind::NoSpace && error.to_string().contains(text),
                         "{error}"
                     );
                 }

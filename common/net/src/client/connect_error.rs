@@ -29,6 +29,7 @@ pub(super) fn combined_error(failures: Vec<(&String, NetError)>) -> NetError {
         Some(NetError::Untrusted(_)) => NetError::Untrusted(text),
         Some(NetError::Denied(_)) => NetError::Denied(text),
         Some(NetError::Clock(_)) => NetError::Clock(text),
+        Some(NetError::OldGeneration(_)) => NetError::OldGeneration(text),
         _ => NetError::Unavailable(text),
     };
     match hint {
@@ -40,7 +41,7 @@ pub(super) fn combined_error(failures: Vec<(&String, NetError)>) -> NetError {
 fn is_from_server(error: &NetError) -> bool {
     match error {
         NetError::Advised { error, .. } => is_from_server(error),
-        error => !matches!(error, NetError::Unavailable(_)),
+        error => !matches!(error, NetError::Unavailable(_) | NetError::OldGeneration(_)),
     }
 }
 

@@ -16,8 +16,6 @@ use std::{
     },
 };
 
-/// Part of the error message with which a controller of an earlier cluster generation is refused.
-pub const GENERATION_REPLACED: &str = "which a forced failover has replaced";
 /// Name of the file in an agent's state directory or an operator's context.
 const GENERATION_FILE: &str = "generation";
 /// Maximum size of the generation file.
@@ -56,9 +54,9 @@ impl NewestGeneration {
         let newest_seen = self.seen.fetch_max(generation, Ordering::Relaxed);
         if generation < newest_seen {
             let text = format!(
-                "it belongs to generation {generation}, {GENERATION_REPLACED} with generation {newest_seen}"
+                "it belongs to generation {generation}, which a forced failover has replaced with generation {newest_seen}"
             );
-            return Err(NetError::Unavailable(text)
+            return Err(NetError::OldGeneration(text)
                 .with_hint("stop that controller, then see `holdfastctl site failback --help`"));
         }
         // Generation 1 precedes any forced failover, so it need not be recorded.

@@ -5,8 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// The label of an agent's finding that a real recovery could not start the restored server on its host.
 pub const CANNOT_START: &str = "cannot-start";
-/// A finding that contains this phrase is listed under the report's `skipped`.
-pub const NOT_TESTED: &str = "not tested";
 
 /// The result of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

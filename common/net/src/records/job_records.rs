@@ -12,18 +12,6 @@ fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
-impl CheckFinding {
-    /// The start of `why` in a test restore's finding about an invalid index.
-    pub const INVALID_INDEX: &'static str = "it is not valid";
-    /// The start of `why` in a test restore's finding about a constraint that is not validated.
-    pub const UNVALIDATED_CONSTRAINT: &'static str = "it was never validated";
-
-    /// Whether a test restore's finding describes the source's schema, which the backup reproduces faithfully.
-    pub fn is_about_schema(&self) -> bool {
-        self.why.starts_with(Self::INVALID_INDEX) || self.why.starts_with(Self::UNVALIDATED_CONSTRAINT)
-    }
-}
-
 /// Defines records and their conversions. A field that only the record or only the message has is a compile error.
 macro_rules! records {
     ($(
@@ -72,16 +60,6 @@ records! {
         pub files_changing: u64,
         pub unreadable: u64,
         pub packs: u64,
-    }
-
-    /// A problem that a check found.
-    pub struct CheckFinding {
-        /// The subject, such as a setting, a path or a permission.
-        pub what: String,
-        /// Why it is wrong.
-        pub why: String,
-        /// The command or configuration line that fixes it.
-        pub fix: String,
     }
 
     /// Options of a file restore, mostly about existing files in the target.

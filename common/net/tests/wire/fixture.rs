@@ -7,6 +7,7 @@ use holdfast_net::{
     keys::TlsKey,
     pki::{IssuingCa, RootCa, TlsIdentity, verify::Authorizer},
     server::{PeerIdentity, Server, ServerHandle, ServerTls},
+    status::from_status,
     trace,
 };
 use holdfast_proto::v1::{
@@ -110,7 +111,8 @@ impl Pki {
 pub async fn who_am_i(connection: Connection) -> Result<String, Fault> {
     let answer = AgentServiceClient::new(connection)
         .renew(RenewRequest::default())
-        .await?;
+        .await
+        .map_err(from_status)?;
     Ok(String::from_utf8(answer.into_inner().chain_der[0].to_vec()).unwrap())
 }
 

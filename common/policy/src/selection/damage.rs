@@ -3,8 +3,9 @@
 //! Such damage does not change the selection, because an older snapshot would also return all other data to an earlier
 //! state. Restores and `status` report it, and retention keeps the intact copy.
 
-use super::{Candidate, Measure, Rule, UNUSABLE_DATABASE};
+use super::{Candidate, Measure, Rule};
 use holdfast_core::{SnapshotId, SourceRef, escape};
+use holdfast_job::stored::PathProblem;
 
 /// Maximum number of kinds of damage in one description.
 const DESCRIBED_MAX: usize = 5;
@@ -44,7 +45,7 @@ impl Evidence {
     /// Adds a problem that the backup reported.
     pub fn add_problem(&mut self, path: &[u8], reason: &str) {
         let path = String::from_utf8_lossy(path).into_owned();
-        if reason.starts_with(UNUSABLE_DATABASE) {
+        if PathProblem::of(reason) == PathProblem::UnusableDatabase {
             self.unusable_databases.push(path.clone());
         }
         self.failed_paths.push(path);
@@ -162,6 +163,7 @@ fn newest_intact(newest_first: &[Evidence], is_suitable: impl Fn(&Evidence) -> b
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_job::stored::UNUSABLE_DATABASE;
 
     /// Parses one word per snapshot, newest first. The first byte of a snapshot's ID is its position.
     fn history(words: &str) -> Vec<Evidence> {

@@ -36,6 +36,15 @@ pub struct DumpArgs {
         help_heading = "PostgreSQL"
     )]
     pub rename: Option<String>,
+    /// With --table: the database that receives the tables [default: the one in the URL of --into, or their own].
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "table",
+        conflicts_with = "to",
+        help_heading = "PostgreSQL"
+    )]
+    pub into_database: Option<String>,
     /// With --database: also create the roles that the server lacks. A restore of all databases does so by default.
     #[arg(long, conflicts_with_all = ["to", "table"], help_heading = "PostgreSQL")]
     pub globals: bool,

@@ -158,6 +158,7 @@ impl Conflict {
             kind: ErrorKind::Conflict,
             reason,
             hint: Some(hint),
+            code: None,
         }
     }
 }

@@ -12,10 +12,8 @@ use crate::{
     read::wanted::Wanted,
     sqlite,
 };
-use holdfast_core::SnapshotId;
 use holdfast_repo::{Content, Entry, EntryKind, RootTree};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, HashMap},
     ffi::OsStr,
@@ -28,29 +26,6 @@ use std::{
 
 /// Maximum number of removed entries, and of added entries that are remembered to recognise moves.
 const ENTRIES_MAX: usize = 1_000_000;
-/// The label of the job's finding with the numbers of restored, unchanged and recreated entries, as a JSON array.
-pub const COUNTS_FINDING: &str = "undo-counts";
-/// The label of a finding that names a restored entry.
-pub const RESTORED_FINDING: &str = "undo-restored";
-/// The label of a finding that names a recreated entry.
-pub const RECREATED_FINDING: &str = "undo-recreated";
-
-/// The options of the restore job. An older agent rejects such a job, because it has no restorer for files.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Request {
-    /// The first snapshot without the files.
-    pub undo_until: SnapshotId,
-    /// Later pairs of snapshots between which some of the files were deleted again.
-    pub deleted_again: Vec<[SnapshotId; 2]>,
-}
-
-impl Request {
-    /// Parses the options of a job. Returns `None` if it is not an undo.
-    pub fn of(options: &str) -> Option<Self> {
-        serde_json::from_str(options).ok()
-    }
-}
 
 /// The entries that an event removed.
 #[derive(Default)]

@@ -226,11 +226,6 @@ impl Plan {
         self
     }
 
-    /// Whether this is the error of a dump that was aborted for another session.
-    pub fn has_yielded(message: &str) -> bool {
-        message.contains(watch::YIELDED)
-    }
-
     /// The databases that will be dumped.
     pub fn databases(&self) -> &[Database] {
         &self.manifest.databases

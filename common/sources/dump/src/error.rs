@@ -3,7 +3,7 @@
 pub(crate) mod failure;
 
 use crate::error::failure::Failure;
-use holdfast_core::{ErrorKind, HasKind, fault::Origin};
+use holdfast_core::{Code, ErrorKind, HasKind, fault::Origin};
 use holdfast_restore::RestoreError;
 use std::io;
 
@@ -120,6 +120,7 @@ const CAUSES: &[(&str, ErrorKind, &str)] = &[
 pub struct DumpError {
     kind: ErrorKind,
     message: String,
+    code: Option<Code>,
     /// Whether a program reported an error that no known property of the host or connection explains.
     is_unexplained: bool,
     /// The statements that failed, if the program continued after each and finished.
@@ -132,6 +133,7 @@ impl DumpError {
         Self {
             kind,
             message: message.into(),
+            code: None,
             is_unexplained: false,
             failures: Vec::new(),
         }
@@ -188,6 +190,13 @@ impl DumpError {
             Err(self)
         } else {
             Ok(self)
+        }
+    }
+
+    pub(crate) fn with_code(self, code: Code) -> Self {
+        Self {
+            code: Some(code),
+            ..self
         }
     }
 
@@ -251,6 +260,7 @@ impl DumpError {
                 "{program} failed: {text}{}",
                 advice.map_or_else(String::new, |advice| format!("; {advice}"))
             ),
+            code: None,
             is_unexplained: cause.is_none(),
             failures: Vec::new(),
         })
@@ -299,6 +309,10 @@ impl From<DumpError> for RestoreError {
 }
 
 impl HasKind for DumpError {
+    fn code(&self) -> Option<Code> {
+        self.code
+    }
+
     fn origin(&self) -> Origin {
         Origin::External
     }

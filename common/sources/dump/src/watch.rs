@@ -3,7 +3,7 @@
 mod waiters;
 
 use crate::{Client, DumpError, Result, process::Process};
-use holdfast_core::{ErrorKind, JobId};
+use holdfast_core::{Code, ErrorKind, JobId};
 use std::{
     io::{self, Cursor, Read},
     sync::{
@@ -24,7 +24,7 @@ const UPLOAD_STALL_MAX: Duration = Duration::from_secs(600);
 /// How long `pg_dump` may produce no output. It is silent while it reads a large schema.
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
 /// The error of a dump that has yielded.
-pub(crate) const YIELDED: &str =
+const YIELDED: &str =
     "the dump was aborted because another session waited for one of its locks (yield_to_locks)";
 
 /// Watches all connections of one database's dump, and stops them together.
@@ -132,7 +132,9 @@ impl Watch {
             .get_or_init(|| Waiters::start(&self.client, &self.application));
         let error = match *self.conflict() {
             Conflict::Continue => None,
-            Conflict::Abort => waiters.has_found().then(|| DumpError::unavailable(YIELDED)),
+            Conflict::Abort => waiters
+                .has_found()
+                .then(|| DumpError::unavailable(YIELDED).with_code(Code::Yielded)),
             Conflict::AbortUnlessRuledOut if waiters.has_found() => Some(DumpError::unavailable(
                 "another session waited for one of its locks",
             )),

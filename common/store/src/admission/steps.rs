@@ -1,6 +1,6 @@
 //! The steps of the admission test that all kinds of store share.
 
-use super::{Finding, Report, SMALL_UPLOAD_ACCEPTED, TEST_PACK_LEN};
+use super::{Finding, Report, TEST_PACK_LEN};
 use crate::{
     ObjectName, Store, StoreError,
     layout::{TMP, UPLOAD_PREFIX},
@@ -47,16 +47,17 @@ pub(crate) async fn write_and_read(
     let body = body.ok_or(StoreError::Worker("generating a test object"))?;
     if let Err(error) = store.put(name, body.clone()).await {
         // A service may close the connection instead of answering a large request. A small one shows the cause.
-        let error = match store.put(name, body.slice(..SMALL_LEN.min(len))).await {
-            Err(error) => error,
-            Ok(_) => {
-                let hint = format!(
-                    "{SMALL_UPLOAD_ACCEPTED}, so check quotas and the request size limit of any proxy"
-                );
-                StoreError::conflict(location, format!("{} (for {len} bytes); {hint}", reason(&error)))
-            }
-        };
-        return Err(failed(location, "upload", &error));
+        return Err(match store.put(name, body.slice(..SMALL_LEN.min(len))).await {
+            Err(error) => failed(location, "upload", &error),
+            Ok(_) => StoreError::LargeUploadRefused {
+                path: location.into(),
+                reason: format!(
+                    "the test upload failed: {} (for {len} bytes); a small object was accepted, so check quotas and the \
+                     request size limit of any proxy",
+                    reason(&error)
+                ),
+            },
+        });
     }
     let (offset, range_len) = RANGE;
     let read = async {

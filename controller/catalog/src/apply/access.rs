@@ -6,6 +6,7 @@ pub(super) mod audit;
 mod imports;
 pub(super) mod reusable_tokens;
 pub(super) mod sensitive;
+pub(super) mod setting;
 pub(super) mod tokens;
 pub(super) mod users;
 

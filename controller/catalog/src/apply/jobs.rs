@@ -12,13 +12,14 @@ use super::{
     Context, Outcome, groups::turns, journal::streams, policies, refuse, sessions, storage::replicas,
 };
 use crate::{
-    command::{Actor, Reply},
+    command::Reply,
     keys,
     kv::Read,
-    model::{Action, Job, JobOutcome, JobState, JobWork, SessionState, SnapshotState},
+    model::{Action, Job, JobOutcome, JobState, JobWork, Purpose, SessionState, SnapshotState},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
+use holdfast_job::undo::Undo;
 
 /// Maximum number of attempts of a backup that keeps being interrupted. With the retry delays, the attempts span more
 /// than an hour. No attempt is used while the agent is disconnected.
@@ -61,7 +62,7 @@ pub(super) fn create<R: Read>(
         if let Some(job) = source.active_job {
             let is_scheduled = |job: &Job| {
                 policies::of_job(job).is_some()
-                    || (source.is_followed() && job.requested_by == Actor::System.to_string())
+                    || (source.is_followed() && job.purpose() == Purpose::Automatic)
             };
             if let Some(scheduled) = cx.txn.job(job)?.filter(is_scheduled) {
                 return take_over_scheduled(cx, scheduled);
@@ -116,7 +117,10 @@ fn check_work<R: Read>(
             sessions::check_serves(&source, agent)?;
         }
         JobWork::DrillRestore(spec) => cluster_restores::check_visible(cx, source_name, spec.snapshot)?,
-        JobWork::DrillCleanup(_) => {}
+        JobWork::Undo(Undo::Files { deletion, .. }) => {
+            cluster_restores::check_visible(cx, source_name, deletion.snapshots[0])?;
+        }
+        JobWork::DrillCleanup(_) | JobWork::Undo(_) => {}
         JobWork::TestRestore(spec) if spec.recovery.is_none() => {
             cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
         }
@@ -318,6 +322,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
         | JobWork::TestRestore(_)
         | JobWork::DrillRestore(_)
         | JobWork::DrillCleanup(_)
+        | JobWork::Undo(_)
         | JobWork::RestoreSource(_) => {
             let outcome = JobOutcome::of_error(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
             end(cx, job, outcome, &reason)
@@ -468,5 +473,6 @@ fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutco
     job.state = outcome.state;
     job.finished_at = cx.now;
     job.outcome = Some(outcome);
+    super::access::audit::record_outcome(cx.txn, cx.now, &job)?;
     save(cx, job)
 }

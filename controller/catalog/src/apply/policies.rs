@@ -13,8 +13,8 @@ use crate::{
     keys,
     kv::Read,
     model::{
-        FreeSpaceHistory, Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec,
-        RunStats, Scrub, SentAlert, Source, SourcePlan, TestRestoreSpec,
+        EXTRA_SUFFIX, FreeSpaceHistory, Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord,
+        Purpose, RecoverySpec, RunStats, Scrub, SentAlert, Source, SourcePlan, TestRestoreSpec,
     },
     query::{Queries, groups::GroupQueries as _},
 };
@@ -34,8 +34,6 @@ const FREE_SPACE_HISTORY_DAYS: usize = 30;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The prefix of a scheduled job's `requested_by`, which is followed by the policy's name.
 const REQUESTED_BY_PREFIX: &str = "policy/";
-/// What follows the policy's name for an extra backup.
-const EXTRA_SUFFIX: &str = "/max_replay";
 
 /// Creates or updates a policy.
 pub(super) fn put<R: Read>(
@@ -233,13 +231,15 @@ pub(super) fn queue_extra_backup<R: Read>(
 
 /// Returns the policy that scheduled the job, or under which it runs as an extra backup.
 pub fn of_job(job: &Job) -> Option<Name> {
-    let name = job.requested_by.strip_prefix(REQUESTED_BY_PREFIX)?;
-    name.strip_suffix(EXTRA_SUFFIX).unwrap_or(name).parse().ok()
+    match job.purpose() {
+        Purpose::Scheduled(policy) | Purpose::Extra(policy) => Some(policy),
+        _ => None,
+    }
 }
 
 /// Whether the source's `max_replay` started the job.
 pub fn is_extra_backup(job: &Job) -> bool {
-    (job.requested_by.strip_prefix(REQUESTED_BY_PREFIX)).is_some_and(|name| name.ends_with(EXTRA_SUFFIX))
+    matches!(job.purpose(), Purpose::Extra(_))
 }
 
 /// Records the outcome of an extra backup, which determines only when the next extra one may start.

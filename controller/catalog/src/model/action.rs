@@ -1,7 +1,7 @@
 //! Jobs that execute a step of a recovery plan. They refer only to named sections of `agent.toml`.
 
 use super::{JobOutcome, JobWork};
-use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{Code, Name, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 
@@ -107,8 +107,10 @@ impl std::fmt::Display for Action {
 impl JobOutcome {
     /// The agent's one-line description of a successful action.
     pub fn summary(&self) -> Option<&str> {
-        // The agent reports it as a finding of the kind "result".
-        let result = self.findings.iter().find(|finding| finding.what == "result")?;
+        let result = self
+            .findings
+            .iter()
+            .find(|finding| finding.code() == Code::Result)?;
         Some(&result.why)
     }
 

@@ -1,10 +1,10 @@
 //! The parameters, reports and summaries of test restores.
 
 use super::{
-    CheckFinding, Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck, names::wire_names,
+    Finding, Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck, names::wire_names,
 };
-use crate::actor::Actor;
-use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
+use crate::model::Purpose;
+use holdfast_core::{Code, JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// How long a successful test restore counts as evidence that the source can be restored.
@@ -26,7 +26,7 @@ impl Source {
 impl Job {
     /// Whether this is a test restore that neither a user nor a policy requested.
     pub fn is_automatic_test(&self) -> bool {
-        matches!(self.work, JobWork::TestRestore(_)) && self.requested_by == Actor::System.to_string()
+        matches!(self.work, JobWork::TestRestore(_)) && self.purpose() == Purpose::Automatic
     }
 }
 
@@ -126,14 +126,17 @@ impl TestSummary {
     }
 
     /// Records what the findings say about the snapshot's data, because their job expires before the snapshot.
-    pub(crate) fn record_damage(&mut self, report: &TestReport, findings: &[CheckFinding]) {
+    pub(crate) fn record_damage(&mut self, report: &TestReport, findings: &[Finding]) {
         if self.verdict != Verdict::Findings {
             return;
         }
         let about_data = (findings.iter())
-            .filter(|finding| !finding.is_about_schema() && !matches!(&*finding.what, "WAL" | "note"))
-            // Such a finding concerns the disk on which the test ran.
-            .filter(|finding| !finding.fix.contains("`scratch`"))
+            .filter(|finding| {
+                !matches!(
+                    finding.code(),
+                    Code::Schema | Code::LaterWal | Code::TestHost | Code::Note
+                )
+            })
             .map(|finding| format!("{}: {}", finding.what, finding.why));
         let text = about_data.collect::<Vec<_>>().join("; ");
         self.damage = text.chars().take(DAMAGE_LEN_MAX).collect();

@@ -1,6 +1,6 @@
 //! Pins the JSON and the catalog bytes of the job records, as version 0.1.0 defined them.
 
-use super::{CheckFinding, ClusterReport, RecoverySpec, RestoreOptions, RunStats, TableRows, TestCheck};
+use super::{ClusterReport, Finding, RecoverySpec, RestoreOptions, RunStats, TableRows, TestCheck};
 use crate::kv::{decode, encode};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
@@ -26,7 +26,7 @@ fn job_records_keep_their_serialised_forms() {
           \xaffiles_unchanged\x07\xaabytes_read\x08\xaachunks_new\x09\xa9bytes_new\x0a\xacbytes_stored\
           \x0b\xaefiles_vanished\x0c\xaefiles_changing\x0d\xaaunreadable\x0e\xa5packs\x0f",
     );
-    assert_encodings::<CheckFinding>(
+    assert_encodings::<Finding>(
         r#"{"what":"a","why":"b","fix":"c"}"#,
         b"\x01\x83\xa4what\xa1a\xa3why\xa1b\xa3fix\xa1c",
     );

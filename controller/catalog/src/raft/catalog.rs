@@ -220,6 +220,7 @@ impl Catalog {
         command: Command,
         mut replication: Replication,
     ) -> Result<(u64, Reply)> {
+        let command = level::adapt(&self.view, command)?;
         self.require_level(&command).await?;
         replication.tenure = self.tenure.as_ref().map_or(0, |tenure| tenure.index);
         match &command {

@@ -6,16 +6,14 @@
 mod print;
 mod read;
 
-use super::{
-    apply, get, recover as offline,
-    restore::{description::Description, request},
-};
+use super::{apply, get, recover as offline, restore::description::Description};
 use crate::{
     address::{Address, At, lacks_zone, parse_time},
-    cli::{FilesArgs, LogFormat, LogsArgs, RecoverArgs, RestoreArgs, TargetArgs},
+    cli::{LogFormat, LogsArgs, RecoverArgs, RestoreArgs},
     cluster::Cluster,
     output::{self, Format, bytes, count_of},
 };
+use holdfast_client::restore::{FileOptions, RecoveryOptions};
 use holdfast_core::{
     ErrorKind, Fault, Generation, Result, SourceRef, UnixMillis,
     fault::{invalid, not_found},
@@ -381,8 +379,8 @@ fn query_of(args: &LogsArgs) -> Result<Query> {
     Ok(query)
 }
 
-fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
-    let mut options = request::recovery_options(target);
+fn restore_query(files: &FileOptions, target: &RecoveryOptions) -> Result<Query> {
+    let mut options = target.clone();
     let until = options.at.take();
     let is_unsupported = files.in_place
         || files.strip_prefix.is_some()

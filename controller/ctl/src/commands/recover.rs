@@ -117,7 +117,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let mut repository = OfflineRepository::open_one(store, &kit, id).await?;
     // An error is returned only below, after the warnings that may explain it.
     let opened = repository.snapshot(id).await;
-    let options = restore::request::recovery_options(&args.target);
+    let options = args.target.clone();
     let target = options.target()?.or_else(|| options.implied_target());
     // Read the journal if there is a recovery target. Without one, read it for a complete PostgreSQL restore, to tell
     // the user about archived WAL.
@@ -153,7 +153,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         return restore.run_locally().await;
     }
     let target_dir = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
-    let files = restore::request::file_options(&args.files, &args.target);
+    let files = args.files.clone();
     let local = LocalRestore::new(snapshot, target_dir, &files, &options, recover_to).await?;
     if let Some(warning) = local
         .backup
@@ -178,7 +178,7 @@ async fn stream_replay(
     repository: &OfflineRepository,
     snapshot: &Snapshot,
 ) -> Result<Option<StreamReplay>> {
-    let is_whole = restore::request::file_options(&args.files, &args.target).is_whole();
+    let is_whole = args.files.clone().is_whole();
     if !is_whole || position_of(snapshot).await?.is_none() {
         return Ok(None);
     }
@@ -187,7 +187,7 @@ async fn stream_replay(
         .sealed
         .source_kind()
         .map_or("", |kind| kind.as_str());
-    let Some(options) = replay_for(kind, &restore::request::recovery_options(&args.target))? else {
+    let Some(options) = replay_for(kind, &args.target.clone())? else {
         message!(
             "note: restoring only the snapshot; use --latest or --at TIME to replay the changes after it"
         );
@@ -223,7 +223,7 @@ fn recover_to(
         }
         return Ok(None);
     };
-    let replay = restore::request::recovery_options(&args.target).recovery(target)?;
+    let replay = args.target.clone().recovery(target)?;
     if replay.target == RecoveryTarget::Latest && !args.target.accept_loss {
         findings::check_later_roots(repository, snapshot)?;
         message!(

@@ -15,12 +15,11 @@ mod report;
 pub(super) mod request;
 mod successor;
 
-pub(crate) use confirm::this_host;
 pub(crate) use postgres::{start as start_server, start_and_wait};
 
 use crate::{
     address::Address,
-    cli::{ExistingPolicy, FilesArgs, RestoreArgs},
+    cli::{ExistingPolicy, RestoreArgs},
     cluster::Cluster,
     commands::instant,
     output::Format,
@@ -28,13 +27,12 @@ use crate::{
     rows::ClusterReportRow,
 };
 use by_kind::KindRestore;
-use confirm::Origin;
 use holdfast_client::restore::{
-    LocalRestore, Prepared, Work, prepare, prepare_without_keys, refuse_rollback_within, select,
+    FileOptions, LocalRestore, Prepared, Work, prepare, prepare_without_keys, refuse_rollback_within, select,
     select_replay, with_spool_hint,
 };
-use holdfast_core::{Result, message};
-use holdfast_driver_postgres::restore::{PRODUCTION_NOTE, RecoverTo};
+use holdfast_core::{Code, Result, message};
+use holdfast_driver_postgres::restore::RecoverTo;
 use holdfast_net::trace::in_phase;
 use holdfast_restore::{RestoreOptions, Snapshot};
 use report::{Removals, finish};
@@ -63,32 +61,41 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
     let request = request::from_args(address, args);
     // A user without the vault's keys cannot open the snapshot, but can have an agent restore its files.
     if args.before.is_none()
-        && let Some((plan, restore)) = prepare_without_keys(cluster, &request).await?
+        && let Some(prepared) = prepare_without_keys(cluster, &request).await?
     {
         by_kind::reject_repository(&args.git)?;
         args.server.reject_for_files()?;
-        return on_agent::run(cluster, &restore, &plan, None, args).await;
+        return execute(cluster, &prepared, None, args).await;
     }
     let source = request.address.source.clone();
     let Planned { snapshot, method, .. } =
         in_phase("prepare", &source, plan(cluster, request.address, args)).await?;
+    match (method, &args.agent) {
+        (Method::Kind(restore), Some(agent)) => restore.run_on_agent(cluster, agent).await,
+        (Method::Kind(restore), None) => restore.run_locally().await,
+        (Method::Files(prepared), _) => execute(cluster, &prepared, Some(&snapshot), args).await,
+    }
+}
+
+/// Restores files or a PostgreSQL cluster. `snapshot` is `None` if the user lacks its keys.
+async fn execute(
+    cluster: &Cluster,
+    prepared: &Prepared,
+    snapshot: Option<&Snapshot>,
+    args: &RestoreArgs,
+) -> Result<()> {
     let format = args.output.output;
-    let prepared = match (method, &args.agent) {
-        (Method::Kind(restore), Some(agent)) => return restore.run_on_agent(cluster, agent).await,
-        (Method::Kind(restore), None) => return restore.run_locally().await,
-        (Method::Files(prepared), _) => prepared,
-    };
     let restored = match &prepared.work {
         Work::Local(restore) => {
             let backups = instant::Backups::Cluster(cluster.context.dir.clone());
             restore_locally(restore, &args.files, &backups, format).await
         }
         Work::Agent(restore) => {
-            Origin::of(&snapshot, restore.agent.to_string()).print(format);
-            on_agent::run(cluster, restore, &prepared.plan, Some(&snapshot), args).await
+            confirm::announce(&prepared.resolved, &args.files, format).await?;
+            on_agent::run(cluster, restore, prepared, snapshot, args).await
         }
     };
-    restored.map_err(|fault| with_spool_hint(fault, prepared.open_tail))
+    restored.map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone()))
 }
 
 /// Chooses the snapshot and checks the options against it. Prints nothing and does not change the target.
@@ -143,7 +150,7 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
 /// from `backups`.
 pub(super) async fn restore_locally(
     restore: &LocalRestore,
-    files: &FilesArgs,
+    files: &FileOptions,
     backups: &instant::Backups,
     format: Format,
 ) -> Result<()> {
@@ -151,8 +158,8 @@ pub(super) async fn restore_locally(
         .is_instant()
         .then(|| instant::serve_command(backups))
         .transpose()?;
-    let origin = Origin::of(&restore.snapshot, this_host());
-    origin.print(format);
+    let resolved = restore.resolved();
+    confirm::announce(&resolved, files, format).await?;
     let (on_plan, mut planned) = confirm::channel();
     let removals = Removals::default();
     let options = RestoreOptions {
@@ -177,7 +184,7 @@ pub(super) async fn restore_locally(
             outcome = &mut restoring => break outcome,
             Some((planned, answer)) = planned.recv() => {
                 ticker.stop().await;
-                let _ = answer.send(confirm::approve(&planned, &origin, files, format).await);
+                let _ = answer.send(confirm::approve(&planned, &resolved, files, format).await);
                 ticker = Ticker::start("restore", Arc::clone(&progress));
             }
             // Workers finish their current items. Each file is then complete, absent, or resumable with `--in-place`.
@@ -194,8 +201,7 @@ pub(super) async fn restore_locally(
     let mut postgres_cluster = outcome.cluster.map(ClusterReportRow::from);
     if let Some(postgres_cluster) = &mut postgres_cluster {
         postgres_cluster.is_standby = outcome.is_standby;
-        postgres_cluster.is_production =
-            (outcome.notes.iter()).any(|note| note.text.starts_with(PRODUCTION_NOTE));
+        postgres_cluster.is_production = (outcome.notes.iter()).any(|note| note.code == Code::Production);
         if let Some(start) = restore.server() {
             if restore.is_instant() && postgres_cluster.complete {
                 instant::launch(&start.dir, backups).await?;
@@ -207,7 +213,7 @@ pub(super) async fn restore_locally(
     }
     finish(
         outcome.report,
-        origin,
+        resolved,
         &restore.target,
         files.dry_run,
         removals.take(),

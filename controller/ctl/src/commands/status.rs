@@ -201,8 +201,10 @@ impl Status {
 
     /// Whether uploads to a bucket fail although its state is `ok`. Only a warning reports that.
     fn has_failed_uploads(&self, store: &Store) -> bool {
-        let prefix = format!("store {}: uploads have failed", store.location);
-        self.warnings.iter().any(|warning| warning.starts_with(&prefix))
+        let subject = format!("store {}", store.location);
+        self.alerts
+            .iter()
+            .any(|alert| alert.is("bucket_refuses_writes", &subject))
     }
 
     /// Whether there is no critical warning, every source that is not retired is protected, and discovery has found

@@ -3,8 +3,8 @@
 use super::{ClusterReportRow, Stats, TestReportRow, limits::LimitsRow, or_dash};
 use crate::output::{columns, short_time};
 use holdfast_client::row;
-use holdfast_core::{JobId, SnapshotId, SourceRef};
-use holdfast_net::job_records::CheckFinding;
+use holdfast_core::{Code, JobId, SnapshotId, SourceRef};
+use holdfast_job::finding::Finding;
 use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 
@@ -14,6 +14,8 @@ row! {
     pub(crate) struct JobRow {
         pub(crate) id: JobId,
         pub(crate) kind: String,
+        /// `kind`, or more precisely a dry run, an undo, its preview or a search for events.
+        pub(crate) work: String,
         pub(crate) source: SourceRef,
         pub(crate) agent: String,
         pub(crate) state: String,
@@ -30,7 +32,7 @@ row! {
         limits: Option<LimitsRow>,
         /// The problems that a check or a test restore found.
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        pub(crate) findings: Vec<CheckFinding>,
+        pub(crate) findings: Vec<Finding>,
         /// The result of a test restore.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub(crate) test: Option<TestReportRow>,
@@ -44,9 +46,8 @@ row! {
 }
 
 fn cluster_row(report: v1::ClusterReport, findings: &[v1::CheckFinding]) -> ClusterReportRow {
-    let note = holdfast_driver_postgres::restore::PRODUCTION_NOTE;
     let mut row = ClusterReportRow::from(report);
-    row.is_production = findings.iter().any(|finding| finding.why.starts_with(note));
+    row.is_production = findings.iter().any(|finding| finding.code() == Code::Production);
     row
 }
 
@@ -79,7 +80,7 @@ columns! {
     row: JobRow, list = "JobList", name = row.id;
 
     "ID" => row.id,
-    "KIND" => row.kind,
+    "KIND" => row.work,
     "SOURCE" => row.source,
     "STATE" => row.state,
     "CREATED" => short_time(row.created_millis),

@@ -240,7 +240,12 @@ impl Control {
     }
 
     /// Fails if the agent does not have the keys of the snapshot's vault. The error suggests `alternative`.
-    async fn require_keys(&self, agent: &Name, snapshot: &Snapshot, alternative: &str) -> Result<()> {
+    pub(super) async fn require_keys(
+        &self,
+        agent: &Name,
+        snapshot: &Snapshot,
+        alternative: &str,
+    ) -> Result<()> {
         let view = self.catalog.read().await?;
         let host = view.agent(agent)?;
         let host =

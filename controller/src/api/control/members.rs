@@ -230,6 +230,7 @@ impl Control {
             };
             bodies.push(Body::Finding(v1::Finding {
                 object,
+                is_unverified: true,
                 problem,
                 snapshots: Vec::new(),
             }));

@@ -12,7 +12,7 @@ use crate::{
     scope::Scope,
     wire::{id, invalid, new_source, wire_job},
 };
-use holdfast_core::{ErrorKind, JobId, Name, SourceRef, VaultId};
+use holdfast_core::{Code, ErrorKind, JobId, Name, SourceRef, VaultId};
 use holdfast_net::{server::PeerIdentity, status::to_status};
 use holdfast_proto::v1::{self, registration_service_server::RegistrationService};
 use tonic::{Request, Response, Status};
@@ -49,10 +49,7 @@ impl Control {
         let policy = parse_policy_change(&request.policy)?;
         let (name, view) = (own_source(agent, &request.name)?, self.catalog.read().await?);
         // An existing source keeps its settings, and a successor inherits those of its original.
-        if request.recovered.is_some()
-            || view.source(&name)?.is_some()
-            
-        {
+        if request.recovered.is_some() || view.source(&name)?.is_some() {
             request.max_replay_mib = 0;
         }
         let new = new_source(name, &request, policy)?;
@@ -162,7 +159,7 @@ impl Control {
             .transpose()?;
         let outcome = last_job.flatten().and_then(|job| job.outcome);
         let has_warning = (outcome.iter().flat_map(|outcome| &outcome.findings))
-            .any(|finding| finding.what == "warning" && finding.fix.is_empty());
+            .any(|finding| finding.code() == Code::Warning && finding.fix.is_empty());
         if is_backup && is_current && !has_warning {
             return Ok(None);
         }

@@ -157,6 +157,7 @@ impl Control {
 fn explanation(concern: &Concern) -> v1::WarningExplanation {
     let explanation = concern.explanation();
     v1::WarningExplanation {
+        code: concern.code().into(),
         subject: concern.subject.clone(),
         // A detail that repeats the message is the whole warning, so that `status` prints that in one line.
         detail: if explanation.cause == concern.text {

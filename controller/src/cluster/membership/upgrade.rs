@@ -2,7 +2,19 @@
 //!
 //! Every member first locks older program versions out of its state. Only then is the new level proposed.
 
-use crate::{blocking::blocking, catalog::{Actor, Queries as _, model::{CLUSTER_LEVEL, RosterChange}, level}, cluster::{member::LocalMember, network::protocol::{Report, Request}}, error::{Error, Result}, raft::Catalog};
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Queries as _, level,
+        model::{CLUSTER_LEVEL, RosterChange},
+    },
+    cluster::{
+        member::LocalMember,
+        network::protocol::{Report, Request},
+    },
+    error::{Error, Result},
+    raft::Catalog,
+};
 use std::{sync::Arc, time::Duration};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -11,7 +11,8 @@ use crate::{
     recovery::consistency,
 };
 use holdfast_core::{ClusterId, UnixMillis, exact_time};
-use holdfast_net::drill_report::{Measure, NOT_TESTED, Report, Step, UsedSnapshot, Verdict};
+use holdfast_job::stored;
+use holdfast_net::drill_report::{Measure, Report, Step, UsedSnapshot, Verdict};
 use holdfast_recovery::{Operation, Run, RunState, StepRun, StepState, Task};
 
 /// Maximum number of earlier drills in a report: a year of monthly drills.
@@ -96,7 +97,7 @@ pub(super) fn build(
     differences.extend(
         warnings
             .into_iter()
-            .filter(|warning| warning.contains(NOT_TESTED)),
+            .filter(|warning| stored::is_untested(warning)),
     );
     if run.at.is_some() {
         differences.push(

@@ -6,6 +6,7 @@
 
 use crate::catalog::model::{MovedFiles, RestoreStep, Snapshot, Source};
 use holdfast_core::{Name, UnixMillis};
+use holdfast_job::stored::PathProblem;
 use holdfast_kind::protect::Placement;
 use serde_json::{Value, json};
 use std::{
@@ -148,7 +149,7 @@ impl Location<'_> {
         let mut mounts = snapshot
             .left_out
             .iter()
-            .filter(|entry| !entry.reason.starts_with(holdfast_policy::selection::LINK_TARGET))
+            .filter(|entry| PathProblem::of(&entry.reason) != PathProblem::LinkTarget)
             .map(|mount| OsStr::from_bytes(&mount.path));
         mounts.any(|mount| dirs.iter().any(|dir| dir.starts_with(mount)))
     }

@@ -13,6 +13,7 @@ use crate::{
     selection::{self, SnapshotFacts},
 };
 use holdfast_core::{SourceRef, UnixMillis, format_size};
+use holdfast_job::stored::{PathProblem, SUSPICION};
 use holdfast_policy::{
     IfSuspect,
     consistency::rounded_up,
@@ -22,10 +23,6 @@ use holdfast_policy::{
         planner::{self, Facts, Plan, Request},
     },
 };
-use holdfast_recovery::Finding;
-
-/// The end of the problem with which an agent reports a root that has lost most of its files.
-const LOST_FILES_SUFFIX: &str = "now; check that its disk is mounted";
 
 /// The snapshots of a source within the bounds, newest first.
 pub(super) struct SnapshotChoice {
@@ -133,9 +130,9 @@ impl SnapshotChoice {
             let skipped = &self.snapshots[index];
             let (prefix, has_choice) = match flaw {
                 Flaw::Gap | Flaw::DamagedRoot => ("", false),
-                Flaw::FailedTest | Flaw::LostChunks | Flaw::MissedChanges => (Finding::SUSPICION, false),
-                Flaw::Partial => (Finding::SUSPICION, lacks_only_lost_files(skipped)),
-                _ => (Finding::SUSPICION, true),
+                Flaw::FailedTest | Flaw::LostChunks | Flaw::MissedChanges => (SUSPICION, false),
+                Flaw::Partial => (SUSPICION, lacks_only_lost_files(skipped)),
+                _ => (SUSPICION, true),
             };
             let advice = if has_choice && !self.is_decided {
                 "; to choose in advance, set `if_suspect: newest` or `if_suspect: last-good` in the step"
@@ -221,7 +218,7 @@ pub(super) fn accepts_suspect(source: &Source, step: &RestoreStep) -> Result<boo
 /// Whether a snapshot is partial only because roots have lost their files, so that it has everything that existed.
 pub(super) fn lacks_only_lost_files(snapshot: &Snapshot) -> bool {
     let problems = snapshot.problems.iter();
-    let losses = problems.filter(|problem| problem.reason.ends_with(LOST_FILES_SUFFIX));
+    let losses = problems.filter(|problem| PathProblem::of(&problem.reason) == PathProblem::LostFiles);
     snapshot.partial && snapshot.stats.unreadable > 0 && losses.count() as u64 == snapshot.stats.unreadable
 }
 
@@ -263,7 +260,7 @@ pub(super) fn refuse_anomaly(view: &impl Queries, snapshot: &Snapshot, step: &Re
             "{}snapshot {id} of {source} has an anomaly ({anomaly}); set `if_suspect: newest` or `if_suspect: \
              last-good` on that member, use --at to restore an earlier run of the group, or accept the change with \
              `holdfastctl retention accept {source}`",
-            Finding::SUSPICION
+            SUSPICION
         )))
     })
 }

@@ -10,8 +10,8 @@ use crate::{
     error::Result,
 };
 use holdfast_core::Name;
+use holdfast_job::stored::SUSPICION;
 use holdfast_policy::IfSuspect;
-use holdfast_recovery::Finding;
 
 /// Returns the snapshots of the group's newest good run within the bounds. Warns if a newer run was skipped, or if the
 /// selected run may be damaged.
@@ -41,7 +41,7 @@ pub(super) fn snapshots(
     if let Some(newer) = newest.filter(|newest| newest.run != selected.run) {
         warnings.push(format!(
             "{}skipping newer run {} of group {group} ({}: {}), so run {} is restored",
-            Finding::SUSPICION,
+            SUSPICION,
             newer.run.number,
             newer.condition.as_str(),
             newer.reason,

@@ -5,13 +5,13 @@ use super::{Bounds, SourceRestore, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries,
-        model::{Job, JobWork, RecoveryPoint, Snapshot, Source},
+        model::{Job, JobWork, Snapshot, Source},
         query::ranges::{RangeQueries as _, Span, add_range},
     },
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{Code, UnixMillis};
 use holdfast_policy::selection::planner::StreamUse;
 use serde_json::{Value, json};
 
@@ -94,7 +94,7 @@ pub(crate) fn replays(work: &JobWork) -> bool {
 /// outcome.
 pub(super) fn replayed_until(job: &Job) -> Option<UnixMillis> {
     let mut findings = job.outcome.as_ref()?.findings.iter();
-    let finding = findings.find(|finding| finding.what == RecoveryPoint::FINDING)?;
+    let finding = findings.find(|finding| finding.code() == Code::RecoveryPoint)?;
     let time: jiff::Timestamp = finding.why.parse().ok()?;
     time.as_millisecond().try_into().ok()
 }

@@ -17,6 +17,7 @@ use crate::{
     wire::invalid,
 };
 use holdfast_core::{StoreId, count_of};
+use holdfast_job::stored;
 use holdfast_policy::StoreDocument;
 use holdfast_store::{
     Area, BucketStore, ObjectKind, Owner, Store, StoreKind,
@@ -303,7 +304,7 @@ pub(crate) fn needs_action(finding: &Finding) -> bool {
 
 /// Whether a finding reports a store below the location. A store above it has the same kind, and takes precedence.
 fn contains_store(finding: &Finding) -> bool {
-    finding.kind == Finding::NESTED && finding.text.starts_with("it contains ")
+    finding.kind == Finding::NESTED && stored::names_inner_store(&finding.text)
 }
 
 /// Opens a known store, or opens or creates a new one. Returns `None` instead of creating it if `only_reads`.

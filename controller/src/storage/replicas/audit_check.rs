@@ -88,16 +88,20 @@ impl StoreSet {
 fn report(store: &str, outcome: Result<AuditDamage>, notes: &mut Vec<String>) -> Vec<v1::Finding> {
     let finding = |object, problem| v1::Finding {
         object,
+        is_unverified: false,
         problem,
         snapshots: Vec::new(),
     };
     let damage = match outcome {
         Ok(damage) => damage,
         Err(error) => {
-            return vec![finding(
-                store.to_owned(),
-                format!("cannot check or repair its audit objects: {error}"),
-            )];
+            return vec![v1::Finding {
+                is_unverified: true,
+                ..finding(
+                    store.to_owned(),
+                    format!("cannot check or repair its audit objects: {error}"),
+                )
+            }];
         }
     };
     if damage.repaired > 0 {

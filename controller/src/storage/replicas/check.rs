@@ -48,6 +48,7 @@ impl StoreSet {
         let finding = |object, problem| {
             Body::Finding(v1::Finding {
                 object,
+                is_unverified: false,
                 problem,
                 snapshots: Vec::new(),
             })
@@ -69,10 +70,12 @@ impl StoreSet {
                 Err(_) if replica.document.removable && replica.state.lock().is_offline() => {
                     notes.push(format!("{store}: offline, not checked"));
                 }
-                Err(error) => findings.push(finding(
-                    store,
-                    format!("cannot check or repair the store: {error}"),
-                )),
+                Err(error) => findings.push(Body::Finding(v1::Finding {
+                    object: store,
+                    problem: format!("cannot check or repair the store: {error}"),
+                    snapshots: Vec::new(),
+                    is_unverified: true,
+                })),
             }
         }
         let bypassed = self.bypassed.lock().len();

@@ -1,10 +1,7 @@
 //! Decides what the document of a secondary store changes, and submits a new location or access to the admission test.
 
 use super::{Admitted, Candidate, Place, Role, StoreSet, blocking, placement::primary_sites};
-use crate::{
-    error::Result,
-    wire::invalid,
-};
+use crate::{error::Result, wire::invalid};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{BucketStore, CredentialSource, StoreKind};
 use zeroize::Zeroizing;

@@ -189,7 +189,12 @@ impl Host {
 
     pub fn connect(&mut self, controller: &Controller) {
         let (messages, _) = tokio::sync::mpsc::channel(1);
-        self.connection = Some(controller.parts.hub.register(&name(&self.name), 1, messages));
+        self.connection = Some(controller.parts.hub.register(
+            &name(&self.name),
+            1,
+            holdfast_proto::protocol::CURRENT,
+            messages,
+        ));
     }
 
     /// Reports that the stream of the logs is current.

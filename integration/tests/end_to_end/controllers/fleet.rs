@@ -11,6 +11,7 @@ use holdfast_net::{
     client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
     keys::TlsKey,
     pki::TlsIdentity,
+    status::from_status,
     token::hash_join_auth,
 };
 use holdfast_proto::v1::{
@@ -81,9 +82,10 @@ async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsiz
             let connection = connect(&addresses, &tls, &ConnectOptions::default()).await?;
             let mut stream = AgentServiceClient::new(connection)
                 .control(messages)
-                .await?
+                .await
+                .map_err(from_status)?
                 .into_inner();
-            while let Some(message) = stream.message().await? {
+            while let Some(message) = stream.message().await.map_err(from_status)? {
                 if matches!(message.body, Some(v1::controller_message::Body::Welcome(_))) {
                     welcomed.fetch_add(1, Ordering::Relaxed);
                     pause = RECONNECT_PAUSE.0;

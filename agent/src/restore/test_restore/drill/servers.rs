@@ -19,7 +19,7 @@ use holdfast_engine::{
     restore_job::{self, OpenSnapshot},
     test_restore::scratch::{PRIVATE_DIR, SOCKET_DIR, Scratch},
 };
-use holdfast_net::drill_report::NOT_TESTED;
+use holdfast_job::stored::NOT_TESTED;
 use holdfast_proto::v1::DrillRestoreWork;
 use holdfast_restore::{
     Progress, Snapshot,

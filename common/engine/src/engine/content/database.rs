@@ -12,7 +12,7 @@ use crate::{
     sqlite::{self, Failure, Unmerged},
 };
 use holdfast_core::Result;
-use holdfast_policy::selection::UNUSABLE_DATABASE;
+use holdfast_job::stored::UNUSABLE_DATABASE;
 use holdfast_restore::sqlite::{WAL, pending};
 use rustix::fs::{Stat, fstat};
 use std::{

@@ -8,8 +8,8 @@ use super::{
     refusal,
     registrar::{ON_CHANGE_DELAY, OnChange, Registered, SourceData},
 };
-use holdfast_core::{ErrorKind, Name, Result};
-use holdfast_policy::selection::LINK_TARGET;
+use holdfast_core::{Code, ErrorKind, Name, Result};
+use holdfast_job::stored::PathProblem;
 use holdfast_proto::{
     job_state,
     v1::{CheckFinding, GetOwnSourceResponse, JoinClusterRequest},
@@ -171,7 +171,7 @@ fn add_check<'a>(host: &'a Host, plan: &mut Plan<'a>, name: Name, expected: Opti
             .await?
             .iter()
             .filter(|finding| expected != Some(finding.what.as_str()))
-            .filter(|finding| finding.what != "note")
+            .filter(|finding| finding.code() != Code::Note)
         {
             print(&format!(
                 "  warning: {}: {}\n    fix: {}",
@@ -246,10 +246,10 @@ async fn back_up(host: &Host, name: Name) -> Result<()> {
     }
     // The state concerns only the selected data, so the warnings must not scroll out of sight.
     let mut findings = job.iter().flat_map(|job| &job.findings);
-    let is_link = |finding: &CheckFinding| finding.why.contains(LINK_TARGET);
+    let is_link = |finding: &CheckFinding| PathProblem::of(&finding.why) == PathProblem::LinkTarget;
     for finding in findings
         .clone()
-        .filter(|finding| finding.what == "warning" || is_link(finding))
+        .filter(|finding| finding.code() == Code::Warning || is_link(finding))
     {
         print(&format!("Warning: {}", finding.why));
     }

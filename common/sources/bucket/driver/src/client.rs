@@ -53,6 +53,7 @@ impl ClientDriver for Driver {
         };
         let restorer = Box::new(BucketRestorer { options, into });
         Ok(Prepared {
+            database: None,
             restorer,
             agent_options,
         })

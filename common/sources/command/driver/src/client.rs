@@ -10,6 +10,7 @@ use holdfast_restore::client::{ClientDriver, Prepared, Request, ServerArgs};
 impl ClientDriver for Driver {
     fn prepare(&self, request: &Request<'_>) -> Result<Prepared> {
         Ok(Prepared {
+            database: None,
             restorer: Box::new(restorer(request.server, request.is_on_agent)?),
             agent_options: Ok("{}".into()),
         })

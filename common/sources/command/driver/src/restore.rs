@@ -144,6 +144,7 @@ impl CommandOutput {
             summary,
             notes: Vec::new(),
             counts: [("bytes", self.size)].into(),
+            ..Report::default()
         }
     }
 

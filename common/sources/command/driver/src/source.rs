@@ -7,7 +7,7 @@ mod output;
 use crate::{Driver, restore::CommandRestorer};
 use async_trait::async_trait;
 use holdfast_command_spec::Settings;
-use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Name, Result, SourceRef, fault};
 use holdfast_engine::{
     config::commands::CommandConfig,
     driver::{AgentDriver, RestoreRequest},
@@ -65,10 +65,13 @@ impl SourceKind for Command {
         } = Backup::new(context, source)?;
         let mut invocations = vec![invocation];
         let needs_scratch = config.restore.is_some() || config.test.is_some();
-        let lacks_scratch = (needs_scratch && context.config.scratch.is_none()).then(|| CheckFinding {
-            what: "scratch".into(),
-            why: "the restore and test commands need temporary space".into(),
-            fix: "set scratch = \"/var/lib/holdfast-scratch\" before the first section of agent.toml".into(),
+        let lacks_scratch = (needs_scratch && context.config.scratch.is_none()).then(|| {
+            CheckFinding::about(
+                Code::Problem,
+                "scratch",
+                "the restore and test commands need temporary space",
+            )
+            .with_fix("set scratch = \"/var/lib/holdfast-scratch\" before the first section of agent.toml")
         });
         for (step, command_line) in [("restore", &config.restore), ("test", &config.test)] {
             let Some(command_line) = command_line else {

@@ -63,6 +63,7 @@ pub fn prepare(request: &Request<'_>, physical: Option<Physical>) -> Result<Prep
         on_warning: Box::new(move |warning: &str| on_warning(warning)),
     };
     Ok(Prepared {
+        database: destination_database(&restorer.restore),
         agent_options: agent_options(&restorer, request.server),
         restorer: Box::new(restorer),
     })
@@ -92,6 +93,7 @@ pub fn restorer(request: &Request<'_>) -> Result<DumpRestorer> {
         return Err(invalid("--into requires a server"));
     }
     Ok(DumpRestorer {
+        is_section: false,
         options: options(args, server_args),
         condition: args.condition.clone(),
         into: (is_into_server && !request.is_on_agent)
@@ -117,7 +119,7 @@ fn agent_options(restorer: &LogicalRestorer, server_args: &ServerArgs) -> Result
     }
     let (options, physical) = (&restorer.restore.options, restorer.physical.as_ref());
     let replay = (restorer.continuous.as_ref()).map(|continuous| continuous.replay.options);
-    // Older agents understand only this form.
+    // The driver of dumps reads this form.
     if physical.is_none() && restorer.more_tables.is_empty() {
         return to_json(&WithReplay { options, replay });
     }
@@ -153,6 +155,7 @@ fn options(args: &DumpArgs, server_args: &ServerArgs) -> Options {
         database: server_args.database.clone(),
         table: args.table.first().cloned(),
         rename: args.rename.clone(),
+        into_database: args.into_database.clone(),
         replace: server_args.replace,
         globals: args.globals,
         no_owner: args.no_owner,
@@ -163,4 +166,15 @@ fn options(args: &DumpArgs, server_args: &ServerArgs) -> Options {
         }),
         search_path: args.search_path.clone(),
     }
+}
+
+/// The only database that the restore writes to, if the options determine it.
+fn destination_database(restorer: &DumpRestorer) -> Option<String> {
+    let options = &restorer.options;
+    let in_url = restorer.into.as_ref().and_then(|server| server.database.as_ref());
+    let specified = match options.table {
+        Some(_) => options.into_database.as_ref().or(in_url),
+        None => options.rename.as_ref(),
+    };
+    specified.or(options.database.as_ref()).cloned()
 }

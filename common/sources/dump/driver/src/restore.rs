@@ -48,6 +48,9 @@ pub struct Options {
     pub table: Option<String>,
     /// Another name for the database or, with `table`, for the table.
     pub rename: Option<String>,
+    /// The database that receives `table`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub into_database: Option<String>,
     /// Replace an existing database, or rows with the same primary key.
     pub replace: bool,
     /// Create missing roles even if only one database is restored.
@@ -82,6 +85,8 @@ pub struct DumpRestorer {
     pub condition: Option<String>,
     /// The target. Test restores have none.
     pub into: Option<Server>,
+    /// Whether the target is a section of `agent.toml`, whose database may serve only to connect.
+    pub is_section: bool,
     /// The candidate directories of the client programs.
     pub bin_dirs: Vec<PathBuf>,
 }
@@ -185,6 +190,7 @@ impl DumpRestorer {
             ),
             notes,
             counts: [("databases", database_count), ("rows", rows)].into(),
+            ..Report::default()
         })
     }
 }

@@ -25,10 +25,10 @@ use crate::{
 use async_trait::async_trait;
 use bases::{Exporter, FinishedBase};
 use follower::DumpFollower;
-use holdfast_core::{Fault, Result, SnapshotId, SourceRef, UnixMillis, fault};
+use holdfast_core::{Code, Fault, HasKind as _, Result, SnapshotId, SourceRef, UnixMillis, fault};
 use holdfast_driver_postgres::source::hosts::Hosts;
 use holdfast_dump::{
-    Client, Server, ServerConfig, Settings,
+    Client, DumpError, Server, ServerConfig, Settings,
     backup::Plan,
     changes::{BASE_PATH, readiness},
 };
@@ -156,7 +156,7 @@ impl Backup {
         readiness
             .notes
             .push("not tried: creating a replication slot with test_decoding".into());
-        found.extend(findings("note", readiness.notes));
+        found.extend(findings(Code::Note, readiness.notes));
         Ok(found)
     }
 
@@ -215,9 +215,12 @@ impl Capture for Backup {
         let backup = self.clone();
         let written = writer.streams(move |streams| backup.write(streams, previous));
         // The controllers repeat an interrupted backup, with growing pauses.
-        let retry = |error: Fault| match error.to_string() {
-            message if Plan::has_yielded(&message) => fault::interrupted(message),
-            _ => error,
+        let retry = |error: Fault| {
+            if has_yielded(&error) {
+                fault::interrupted(error)
+            } else {
+                error
+            }
         };
         let (mut outcome, ((notes, closed_databases, archives), base)) = written.await.map_err(retry)?;
         self.base = base;
@@ -277,19 +280,15 @@ pub fn restorer(
         section if section.allow_restore => Ok(Server::new(section)?),
         _ => Err(restore_not_allowed("postgres_dump", name)),
     });
-    let mut target_server = target_server.transpose()?;
-    // The section's database is only for the initial connection. A table is restored into its original database.
-    if let (Some(server), Some(_)) = (&mut target_server, &options.table) {
-        server.database = None;
-    }
     let configured_bin_dirs = SECTIONS
         .of(config)
         .values()
         .filter_map(|section| section.bin_dir.clone());
     Ok(DumpRestorer {
+        is_section: true,
         options,
         condition: None,
-        into: target_server,
+        into: target_server.transpose()?,
         bin_dirs: bin_dirs().into_iter().chain(configured_bin_dirs).collect(),
     })
 }
@@ -297,4 +296,12 @@ pub fn restorer(
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ServerConfig> {
     named(SECTIONS.of(config), name)
         .ok_or_else(|| no_section("postgres_dump", name, "with connection = \"host=HOST user=ROLE\""))
+}
+
+/// Whether a dump was aborted for another session. The reader of its output wraps that error in an I/O error.
+fn has_yielded(error: &Fault) -> bool {
+    let wrapped = error
+        .io_error()
+        .and_then(|source| source.get_ref()?.downcast_ref::<DumpError>());
+    error.code.or_else(|| wrapped?.code()) == Some(Code::Yielded)
 }

@@ -64,6 +64,7 @@ impl ClientDriver for Driver {
         };
         let streams = request.replay.map(|replay| replay.streams.clone());
         Ok(Prepared {
+            database: None,
             agent_options: to_json(&options),
             restorer: Box::new(FileRestorer { options, streams }),
         })

@@ -26,6 +26,7 @@ impl ClientDriver for Driver {
             temporary_dir: Some(temporary_dir()),
         };
         Ok(Prepared {
+            database: None,
             agent_options: to_json(&restorer),
             restorer: Box::new(restorer),
         })

@@ -111,6 +111,7 @@ impl Restorer for GitRestorer {
             summary: format!("{} passed git fsck", count_of_repositories(complete.len())),
             notes,
             counts: [("repositories", complete.len() as u64)].into(),
+            ..Report::default()
         })
     }
 }
@@ -188,6 +189,7 @@ fn restore_repositories(
         summary,
         notes,
         counts: [("repositories", selected.len() as u64)].into(),
+        ..Report::default()
     })
 }
 

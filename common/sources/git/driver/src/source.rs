@@ -13,7 +13,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use discover::Inventory;
-use holdfast_core::{Name, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{Code, Name, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
     config::{AnyTable, no_section},
@@ -71,10 +71,8 @@ impl SourceKind for Git {
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let capture = self.capture(context, source)?;
         let mut findings = Vec::new();
-        let finding = |what: &str, why: String, fix: &str| CheckFinding {
-            what: holdfast_core::escape(what),
-            why,
-            fix: fix.into(),
+        let finding = |what: &str, why: String, fix: &str| {
+            CheckFinding::about(Code::Problem, holdfast_core::escape(what), why).with_fix(fix)
         };
         if context.config.scratch.is_some() {
             let program = git::Git::new(Path::new("/"), &context.cancel);

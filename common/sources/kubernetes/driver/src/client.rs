@@ -41,6 +41,7 @@ impl ClientDriver for Driver {
             audience: Audience::Local,
         };
         Ok(Prepared {
+            database: None,
             restorer: Box::new(restorer),
             agent_options,
         })

@@ -1,6 +1,6 @@
 //! Restores a Kubernetes snapshot into a cluster. The objects and files are read from the snapshot and never written to disk.
 
-use holdfast_core::{Fault, HasKind as _, fault};
+use holdfast_core::{Code, Fault, HasKind as _, fault};
 use holdfast_kubernetes::{
     Client, ClusterConfig,
     layout::{FILE_MAX, OBJECTS_MAX, ROOT},
@@ -72,6 +72,11 @@ fn convert(report: restore::Report) -> Report {
         summary: report.summary,
         notes: report.notes,
         counts: report.counts,
+        coded_notes: report
+            .changes
+            .into_iter()
+            .map(|text| (Code::PlannedChange, text))
+            .collect(),
     }
 }
 

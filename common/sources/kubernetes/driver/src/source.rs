@@ -8,7 +8,7 @@ pub mod drill;
 use crate::{config::SECTIONS, restore::KubernetesRestorer};
 use async_trait::async_trait;
 use claims::Claims;
-use holdfast_core::{Fault, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{Code, Fault, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
     config::{Config, named, no_section, restore_not_allowed},
@@ -20,6 +20,7 @@ use holdfast_engine::{
         writer::{Pass, SnapshotWriter},
     },
 };
+use holdfast_job::stored;
 use holdfast_kubernetes::{
     Client, ClusterConfig, Settings,
     backup::{self, Sink, Summary},
@@ -75,7 +76,7 @@ impl SourceKind for Kubernetes {
         if let Some(claims) = claims {
             claims.check_hooks(context, source)?;
             for gap in claims.gaps() {
-                let (why, fix) = gap.reason.split_once("; ").unwrap_or((&gap.reason, ""));
+                let (why, fix) = stored::split_remedy(&gap.reason);
                 add(
                     &format!("claim {}", holdfast_core::escape(&gap.subject)),
                     why,
@@ -86,11 +87,10 @@ impl SourceKind for Kubernetes {
                 .warnings
                 .iter()
                 .for_each(|(why, fix)| add("claims", why, fix));
-            add(
-                "note",
+            findings.push(CheckFinding::new(
+                Code::Note,
                 "not tried: reading the files of the claims, and running hooks",
-                "",
-            );
+            ));
         }
         findings.truncate(LISTED_PROBLEMS_MAX);
         Ok(findings)

@@ -233,11 +233,12 @@ impl RestoreRun<'_> {
         }
         match action {
             Action::Create => {
-                for note in std::iter::once("would create").chain(caveats::of(&id.resource, &saved)) {
+                writer.notes.add_change("would create", id);
+                for note in caveats::of(&id.resource, &saved) {
                     writer.notes.add(note, id);
                 }
             }
-            Action::Replace | Action::Merge | Action::Resume => writer.notes.add("would update", id),
+            Action::Replace | Action::Merge | Action::Resume => writer.notes.add_change("would update", id),
             Action::Keep | Action::Omit => {}
         }
         self.actions[index] = Some(action);
@@ -437,6 +438,7 @@ impl RestoreRun<'_> {
                 ("omitted", omitted),
             ];
             return Ok(Report {
+                changes: self.writer.notes.changes(),
                 summary,
                 notes,
                 counts: counts

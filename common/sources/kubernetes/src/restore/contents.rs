@@ -223,14 +223,14 @@ impl<'f> Filler<'f> {
     /// Describes what [`Self::fill`] would do.
     pub(super) fn preview(&self, notes: &mut Notes) {
         for target in &self.targets {
-            notes.add("would fill", target.id);
+            notes.add_change("would fill", target.id);
             notes.add(
                 "not tried: provisioning a volume, and starting a helper Pod that may restore owners, for",
                 target.id,
             );
         }
         for id in &self.awaited {
-            notes.add(
+            notes.add_change(
                 "would wait for the restore of another node's snapshot to fill",
                 id,
             );

@@ -93,6 +93,7 @@ pub fn test(files: &mut dyn Files) -> Result<Report> {
     let mut notes = plan.notes.lines();
     notes.push("the objects were not sent to a cluster".into());
     Ok(Report {
+        changes: plan.notes.changes(),
         summary: format!(
             "read and validated {} from Kubernetes {}{contents}",
             count_of(objects, "object"),
@@ -564,14 +565,14 @@ mod tests {
             json!({"resources": ["pods/q"]}),
             json!({"exclude_resources": ["pod"]}),
         ] {
-            assert_eq!(planned(options).unwrap_err().kind(), ErrorKind::NotFound);
+            assert_eq!(planned(options).unwrap_err().kind, ErrorKind::NotFound);
         }
         assert_eq!(test(&mut snapshot()).unwrap().counts["objects"], 11);
         let (mut incomplete, mut swapped) = (snapshot(), snapshot());
         incomplete.0.pop();
         swapped.1.swap(2, 3);
         for mut files in [incomplete, swapped] {
-            assert_eq!(test(&mut files).unwrap_err().kind(), ErrorKind::Corrupt);
+            assert_eq!(test(&mut files).unwrap_err().kind, ErrorKind::Corrupt);
         }
     }
 }

@@ -39,6 +39,8 @@ pub struct Report {
     pub summary: String,
     /// Changes and limitations.
     pub notes: Vec<String>,
+    /// What a dry run would change.
+    pub changes: Vec<String>,
     /// Counters for scripts.
     pub counts: BTreeMap<&'static str, u64>,
 }
@@ -46,7 +48,8 @@ pub struct Report {
 /// Collects notes, each with the number of objects that it concerns and the first names.
 pub(super) struct Notes {
     listed_max: usize,
-    groups: BTreeMap<&'static str, (usize, Vec<String>)>,
+    /// The number of subjects and the first ones, by whether the note is a planned change and by its text.
+    groups: BTreeMap<(bool, &'static str), (usize, Vec<String>)>,
 }
 
 impl Notes {
@@ -58,7 +61,16 @@ impl Notes {
     }
 
     pub(super) fn add(&mut self, note: &'static str, subject: impl ToString) {
-        let (count, listed) = self.groups.entry(note).or_default();
+        self.insert((false, note), &subject);
+    }
+
+    /// Adds something that a dry run would change.
+    pub(super) fn add_change(&mut self, change: &'static str, subject: impl ToString) {
+        self.insert((true, change), &subject);
+    }
+
+    fn insert(&mut self, key: (bool, &'static str), subject: &impl ToString) {
+        let (count, listed) = self.groups.entry(key).or_default();
         *count += 1;
         if listed.len() < self.listed_max {
             listed.push(subject.to_string());
@@ -66,10 +78,24 @@ impl Notes {
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
-        let line = |(note, (count, listed)): (&&str, &(usize, Vec<String>))| match count - listed.len() {
+        self.format(false)
+    }
+
+    pub(super) fn changes(&self) -> Vec<String> {
+        self.format(true)
+    }
+
+    fn format(&self, are_changes: bool) -> Vec<String> {
+        let line = |((_, note), (count, listed)): (&(bool, &str), &(usize, Vec<String>))| match count
+            - listed.len()
+        {
             0 => format!("{note}: {}", listed.join(", ")),
             more => format!("{note}: {} and {more} more", listed.join(", ")),
         };
-        self.groups.iter().map(line).collect()
+        self.groups
+            .iter()
+            .filter(|((is_change, _), _)| *is_change == are_changes)
+            .map(line)
+            .collect()
     }
 }

@@ -68,8 +68,8 @@ pub use wal::{
 
 pub use holdfast_core::Generation;
 pub use holdfast_postgres::{
-    Lsn, PRODUCTION_NOTE, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment, ServerRole,
-    TargetAction, TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
+    Lsn, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment, ServerRole, TargetAction,
+    TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
 };
 
 use holdfast_restore::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop};

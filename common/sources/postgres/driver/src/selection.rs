@@ -72,6 +72,20 @@ impl ClusterRules {
         Self { plan, ..self }
     }
 
+    /// Returns the relation file at `path`, if it is one.
+    fn relation(&self, path: &Path) -> Option<RelationPages<'_>> {
+        let file = self
+            .layout
+            .relation_file(self.place, path.as_os_str().as_bytes())?;
+        Some(RelationPages {
+            watch: self.watch.as_deref(),
+            name: format!("{}/{}", self.name, path.display()),
+            first_block: file.first_block(self.blocks_per_file)?,
+            main_fork: (self.plan.as_deref())
+                .and_then(|plan| MainFork::new(plan, path, file, self.blocks_per_file)),
+        })
+    }
+
     /// Whether a file belongs to an unlogged relation, which PostgreSQL recovery recreates from its `_init` fork. The
     /// fork is looked up for each file, so no list is kept in memory however many relations there are.
     fn is_unlogged(&self, path: &[u8], dir: &OwnedFd) -> bool {
@@ -150,16 +164,7 @@ impl DatabaseRules for ClusterRules {
     }
 
     fn paged_file(&self, path: &Path) -> Option<Box<dyn PagedFile + '_>> {
-        let file = self
-            .layout
-            .relation_file(self.place, path.as_os_str().as_bytes())?;
-        Some(Box::new(RelationPages {
-            watch: self.watch.as_deref(),
-            name: format!("{}/{}", self.name, path.display()),
-            first_block: file.first_block(self.blocks_per_file)?,
-            main_fork: (self.plan.as_deref())
-                .and_then(|plan| MainFork::new(plan, path, file, self.blocks_per_file)),
-        }))
+        Some(Box::new(self.relation(path)?))
     }
 
     fn has_user_data(&self, name: &[u8]) -> bool {

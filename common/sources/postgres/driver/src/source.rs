@@ -34,7 +34,7 @@ pub use backup::{
 pub use check::CheckRequest;
 pub use connection::LogicalConnection;
 pub use holdfast_dump::connection::DEFAULT_PORT;
-pub use holdfast_net::job_records::CheckFinding as Finding;
+pub use holdfast_job::finding::Finding;
 pub use local::{BackupRequest, check, identify_server, take};
 pub(crate) use probe::Probe;
 pub use server::backup_functions;

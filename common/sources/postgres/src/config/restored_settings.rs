@@ -12,8 +12,6 @@ pub const RESTORED_SETTING: &str = "holdfast.restored";
 pub const RETURN_TO_PRODUCTION: &str = "if it replaces the original, follow \"Return to production\" in \
     docs/sources/postgresql-restore.md, which resets holdfast.restored and the other overrides (with \
     archive_mode = on only if the server has an archive command); `restore --production` needs no such step";
-/// The start of the note with which a restore reports that it has not isolated the server.
-pub const PRODUCTION_NOTE: &str = "the restored server is configured for production";
 const SYNCHRONOUS_STANDBY_NAMES: &str = "synchronous_standby_names";
 /// Recovery settings of any PostgreSQL version that are harmful if another file sets them. A restore that configures
 /// recovery always overrides them, because a service may start the server with files that the restore never saw.

@@ -12,6 +12,7 @@ use crate::{
     },
 };
 use holdfast_integration::seed::{self, Rng};
+use holdfast_job::wal::Mark;
 use std::{convert::Infallible, io::Write};
 
 const DATABASE: u32 = 5;

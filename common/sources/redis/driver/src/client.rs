@@ -49,6 +49,14 @@ impl ClientDriver for Driver {
             } else {
                 to_json(&options)
             };
+        // The URL is printed, so one with a password must be refused first.
+        if let Some(url) = args.into.clone().filter(|_| !request.is_on_agent) {
+            InstanceConfig {
+                url,
+                ..InstanceConfig::default()
+            }
+            .check()?;
+        }
         let arguments = request.server_options.unwrap_or_default().split_whitespace();
         let restorer = Box::new(RedisRestorer {
             options,
@@ -64,6 +72,7 @@ impl ClientDriver for Driver {
             server_arguments: arguments.map(String::from).collect(),
         });
         Ok(Prepared {
+            database: args.database.clone(),
             restorer,
             agent_options,
         })

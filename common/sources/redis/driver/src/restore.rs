@@ -16,10 +16,7 @@ mod written;
 
 pub use holdfast_core::exact_time;
 pub use holdfast_redis::KIND;
-pub use holdfast_restore::{
-    replay::{RECOVERED_UNTIL, ReplayOptions},
-    restorer::TRIAL_WARNING,
-};
+pub use holdfast_restore::replay::{RECOVERED_UNTIL, ReplayOptions};
 pub use increment::position_of;
 pub use keys::KeySelection;
 pub use modules::{MODULES_REMEDY, module_problem};
@@ -163,6 +160,7 @@ impl Restorer for RedisRestorer {
             ),
             notes: backup.notes(),
             counts: [("keys_loaded", loaded), ("keys_expired", expired)].into(),
+            ..Report::default()
         };
         if let Some(increment) = &backup.increment {
             increment.describe(&mut report, false);

@@ -9,12 +9,11 @@ use crate::{
 };
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use holdfast_core::{Result, fault};
+use holdfast_core::{Code, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::{AnyTable, Config},
     driver::{AgentDriver, RestoreRequest, Watched},
-    restore::{RESTORED_ITEM, RESTORED_SELECTION},
     sources::{SourceKind, Work, findings, parse},
 };
 use holdfast_proto::v1::{CheckFinding, FilesSpec, SourceSpec};
@@ -47,8 +46,11 @@ impl AgentDriver for Driver {
         if !options.dry_run && requested.volumes.is_empty() {
             let manifest = Manifest::of(snapshot).await?;
             let selection = Vec::from_iter(serde_json::to_string(&manifest.selection).ok());
-            restored.extend(findings(RESTORED_ITEM, manifest.volumes.into_keys().collect()));
-            restored.extend(findings(RESTORED_SELECTION, selection));
+            restored.extend(findings(
+                Code::RestoredItem,
+                manifest.volumes.into_keys().collect(),
+            ));
+            restored.extend(findings(Code::RestoredSelection, selection));
         }
         Ok(Some((report, restored)))
     }

@@ -20,6 +20,7 @@ impl ClientDriver for Driver {
         };
         options.pairs().map_err(invalid)?;
         Ok(Prepared {
+            database: None,
             restorer: Box::new(AgentOnly),
             agent_options: to_json(&options),
         })

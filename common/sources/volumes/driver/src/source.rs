@@ -17,7 +17,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use client::{Engine, Volume, failure};
-use holdfast_core::{ErrorKind, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{Code, ErrorKind, Result, SourceRef, fault, limits::LISTED_PROBLEMS_MAX};
 use holdfast_driver_files::source as files;
 use holdfast_engine::{
     blocking::blocking,
@@ -109,7 +109,7 @@ impl SourceKind for Volumes {
             true => "not tried: reading the files, pausing or stopping containers, and running commands",
             false => "not tried: reading the files",
         };
-        add("note", untried.into(), String::new());
+        findings.push(CheckFinding::new(Code::Note, untried));
         Ok(findings)
     }
 }

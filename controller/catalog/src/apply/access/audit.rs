@@ -1,15 +1,18 @@
 //! Writes the audit trail: a hash chain of every operator action, including refused ones.
 
+use super::setting::Setting;
 use crate::{
     apply::is_audited,
     command::{Command, Proposal, Reply},
     error::Result,
     keys,
     kv::{Read, Txn},
-    model::{Audit, TokenRole},
+    level,
+    model::{Audit, Job, JobState, JobWork, Purpose, RestoreSpec, SourceRestoreSpec, TokenRole, Verdict},
     query::Queries as _,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_job::undo::Undo;
 pub(super) use holdfast_net::audit::chain;
 use holdfast_net::audit::{OK, REFUSED};
 use serde::{Deserialize, Serialize};
@@ -31,7 +34,6 @@ pub(crate) fn record<R: Read>(
     if !is_audited(proposal, reply) {
         return Ok(());
     }
-    let head: Head = txn.record(&[keys::AUDIT_HEAD])?.unwrap_or_default();
     let (action, object) = describe(&proposal.command);
     let outcome = match reply {
         // Omit the text in a replicated cluster: members may run versions that word a refusal differently, and must
@@ -40,10 +42,89 @@ pub(crate) fn record<R: Read>(
         Reply::Refused(refusal) => format!("{}: {}", refusal.kind.as_str(), refusal.text),
         _ => OK.to_owned(),
     };
+    append(txn, now, proposal.requester(), action, object, outcome)
+}
+
+/// Appends the outcome of a job that a person requested, or that restored data for a recovery plan.
+pub(in crate::apply) fn record_outcome<R: Read>(
+    txn: &mut Txn<'_, R>,
+    now: UnixMillis,
+    job: &Job,
+) -> Result<()> {
+    let is_recorded = match job.purpose() {
+        Purpose::Requested => true,
+        Purpose::Plan(_) => job.work.kind() == "restore",
+        _ => false,
+    };
+    let Some(outcome) = job.outcome.as_ref().filter(|_| is_recorded) else {
+        return Ok(());
+    };
+    if level::in_force(&*txn)? < level::OUTCOMES {
+        return Ok(());
+    }
+    let has_findings = match job.work {
+        JobWork::Check => outcome.findings.iter().any(|finding| !finding.is_note()),
+        _ => outcome
+            .test
+            .as_ref()
+            .is_some_and(|test| test.verdict == Verdict::Findings),
+    };
+    let result = match job.state {
+        JobState::Succeeded if has_findings => ErrorKind::Findings.as_str().to_owned(),
+        JobState::Succeeded => OK.to_owned(),
+        state => format!(
+            "{}: {}",
+            outcome.error_kind.unwrap_or(ErrorKind::Internal).as_str(),
+            state.as_str()
+        ),
+    };
+    let object = format!("{} on {} ({})", job.source, job.agent, job.id);
+    append(
+        txn,
+        now,
+        job.requested_by.clone(),
+        &format!("{}.finish", job.work.name()),
+        object,
+        result,
+    )
+}
+
+/// Appends the values that an entry has changed in a setting, which was `before`.
+pub(crate) fn record_changes<R: Read>(
+    txn: &mut Txn<'_, R>,
+    now: UnixMillis,
+    proposal: &Proposal,
+    before: Option<Setting>,
+) -> Result<()> {
+    let (Some(before), Some(after)) = (before, Setting::read(&*txn, &proposal.command)?) else {
+        return Ok(());
+    };
+    let Some(changes) = before.changes_to(&after) else {
+        return Ok(());
+    };
+    append(
+        txn,
+        now,
+        proposal.requester(),
+        after.action,
+        changes,
+        OK.to_owned(),
+    )
+}
+
+fn append<R: Read>(
+    txn: &mut Txn<'_, R>,
+    now: UnixMillis,
+    actor: String,
+    action: &str,
+    object: String,
+    outcome: String,
+) -> Result<()> {
+    let head: Head = txn.record(&[keys::AUDIT_HEAD])?.unwrap_or_default();
     let mut audit = Audit {
         sequence: head.sequence + 1,
         at: now,
-        actor: proposal.requester(),
+        actor,
         action: action.to_owned(),
         object,
         outcome,
@@ -151,35 +232,32 @@ fn describe(command: &Command) -> (&'static str, String) {
             agent,
             work,
         } => match work {
-            crate::model::JobWork::Backup => ("backup.run", format!("{source} ({job})")),
-            crate::model::JobWork::Action(spec) => {
-                ("action.run", format!("{} on {agent} ({job})", spec.action))
-            }
-            crate::model::JobWork::Check => ("check.run", format!("{source} ({job})")),
-            crate::model::JobWork::TestRestore(spec) => (
+            JobWork::Backup => ("backup.run", format!("{source} ({job})")),
+            JobWork::Action(spec) => ("action.run", format!("{} on {agent} ({job})", spec.action)),
+            JobWork::Check => ("check.run", format!("{source} ({job})")),
+            JobWork::TestRestore(spec) => (
                 "test-restore.run",
                 format!("{source}@{} by {agent} ({job})", spec.snapshot),
             ),
-            crate::model::JobWork::DrillRestore(_) | crate::model::JobWork::DrillCleanup(_) => {
-                ("drill.job", format!("{agent} ({job})"))
-            }
-            crate::model::JobWork::Restore(spec) => (
-                if spec.options.as_ref().is_some_and(|options| options.dry_run) {
+            JobWork::DrillRestore(_) | JobWork::DrillCleanup(_) => ("drill.job", format!("{agent} ({job})")),
+            JobWork::Restore(RestoreSpec { snapshot, target, .. })
+            | JobWork::RestoreSource(SourceRestoreSpec { snapshot, target, .. }) => (
+                if work.is_dry_run() {
                     "restore.plan"
                 } else {
                     "restore.run"
                 },
-                format!("{source}@{} to {agent}:{} ({job})", spec.snapshot, spec.target),
+                format!("{source}@{snapshot} to {agent}:{target} ({job})"),
             ),
-            crate::model::JobWork::RestoreSource(spec) => (
-                if spec.dry_run {
-                    "restore.plan"
-                } else {
-                    "restore.run"
+            JobWork::Undo(undo) => (
+                match undo {
+                    Undo::Search(_) => "undo.search",
+                    _ if undo.commits() => "undo.run",
+                    _ => "undo.preview",
                 },
-                format!("{source}@{} to {agent}:{} ({job})", spec.snapshot, spec.target),
+                format!("{source} on {agent}: {} ({job})", undo.options()),
             ),
-            crate::model::JobWork::RestoreCluster(spec) => (
+            JobWork::RestoreCluster(spec) => (
                 "restore.run",
                 format!(
                     "{source}@{} to {agent}:{}{} ({job})",

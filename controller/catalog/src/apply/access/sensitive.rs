@@ -264,12 +264,17 @@ fn restore_operation(work: &JobWork, source: &SourceRef, agent: &Name) -> Result
         | JobWork::TestRestore(_)
         | JobWork::DrillRestore(_)
         | JobWork::DrillCleanup(_) => return Ok(None),
-        JobWork::Restore(spec) if spec.options.as_ref().is_some_and(|options| options.dry_run) => {
-            return Ok(None);
+        _ if work.is_dry_run() => return Ok(None),
+        JobWork::Undo(undo) => {
+            return Ok(operation_for(
+                "undo.run",
+                format!("{source} on {agent}"),
+                undo.options(),
+            ));
         }
         // Only recovery plans create actions, and they are approved as a whole.
         JobWork::Action(_) => return Ok(None),
-        JobWork::RestoreSource(spec) if spec.dry_run => return Ok(None),
+
         JobWork::Restore(spec) => (spec.snapshot, &spec.target, json_value(spec)?),
         JobWork::RestoreSource(spec) => (spec.snapshot, &spec.target, json_value(spec)?),
         JobWork::RestoreCluster(spec) => (spec.snapshot, &spec.target, json_value(spec)?),

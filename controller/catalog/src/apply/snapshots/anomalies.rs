@@ -9,7 +9,7 @@ use crate::{
     apply::{Context, Outcome},
     keys,
     kv::Read,
-    model::{Anomalies, CheckFinding, Comparison, Incident, JobOutcome, Loss, RunStats, Snapshot, Source},
+    model::{Anomalies, Comparison, Finding, Incident, JobOutcome, Loss, RunStats, Snapshot, Source},
     query::Queries,
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
@@ -133,14 +133,13 @@ pub(crate) fn add_finding<R: Read>(cx: &Context<'_, '_, R>, outcome: &mut JobOut
             ..
         })
     );
-    outcome.findings.push(CheckFinding {
+    outcome.findings.push(Finding {
         what: if is_warning { "warning" } else { "anomaly" }.into(),
         why,
         fix: format!(
             "the last good snapshot is retained; if the change is intended, run `holdfastctl retention accept {}`",
             snapshot.source
-        ),
-    });
+        ), code: None });
     Ok(())
 }
 

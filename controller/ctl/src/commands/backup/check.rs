@@ -5,7 +5,7 @@ use crate::{
     cluster::{Cluster, Control, job_id, request_id, wire_source},
     commands::{get, status::Recoverable},
     output::{self, Format, count_of},
-    rows::{CheckFinding, SourceMemberRow},
+    rows::{Finding, SourceMemberRow},
 };
 use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef, fault::conflict, message};
 use holdfast_policy::format_duration;
@@ -15,7 +15,7 @@ use serde::Serialize;
 #[derive(Serialize)]
 struct CheckReport<'a> {
     source: &'a SourceRef,
-    findings: &'a [CheckFinding],
+    findings: &'a [Finding],
     recoverable: Option<&'a Recoverable>,
     members: &'a [SourceMemberRow],
 }
@@ -33,7 +33,7 @@ async fn start(cluster: &Cluster, source: &SourceRef, agent: &str) -> Result<v1:
     Ok(response)
 }
 
-async fn finish(cluster: &Cluster, started: &v1::RunCheckResponse) -> Result<Vec<CheckFinding>> {
+async fn finish(cluster: &Cluster, started: &v1::RunCheckResponse) -> Result<Vec<Finding>> {
     let finished = job::follow(cluster, job_id(&started.job)?).await?;
     job::outcome(&finished)?;
     Ok(finished.findings)
@@ -45,12 +45,14 @@ async fn check_member(
     source: &SourceRef,
     first: &v1::RunCheckResponse,
     member: &SourceMemberRow,
-) -> Result<Vec<CheckFinding>> {
+) -> Result<Vec<Finding>> {
     let name = &member.name;
-    let finding = |why, fix: Option<String>| CheckFinding {
-        what: "member".into(),
-        why,
-        fix: fix.unwrap_or_else(|| format!("see the logs of the server and the agent on {name}")),
+    let finding = |why, fix: Option<String>| {
+        Finding::problem(
+            "member",
+            why,
+            fix.unwrap_or_else(|| format!("see the logs of the server and the agent on {name}")),
+        )
     };
     let result = if member.role == node_role::OFFLINE {
         Ok(Vec::new())
@@ -83,7 +85,7 @@ async fn check_member(
 }
 
 /// Reports a stream that the controller does not consider current.
-fn stall(stream: &v1::SourceStream) -> Option<CheckFinding> {
+fn stall(stream: &v1::SourceStream) -> Option<Finding> {
     let problem = match stream.state.as_str() {
         // The agent's check opens a replication connection itself, so its result is more recent.
         _ if stream.kind == "postgres" => return None,
@@ -91,15 +93,14 @@ fn stall(stream: &v1::SourceStream) -> Option<CheckFinding> {
         "failed" => "has stopped",
         _ => return None,
     };
-    Some(CheckFinding {
-        what: "stream".into(),
-        why: format!(
+    Some(Finding::problem(
+        "stream",
+        format!(
             "the stream {problem}, and its last stored record is {} old",
             format_duration(stream.lag_ms)
         ),
-        fix: "`holdfastctl status` shows the cause; if you have just fixed it, wait for the agent to retry"
-            .into(),
-    })
+        "`holdfastctl status` shows the cause; if you have just fixed it, wait for the agent to retry",
+    ))
 }
 
 pub(crate) async fn run(
@@ -124,7 +125,7 @@ pub(crate) async fn run(
             all.extend(check_member(cluster, source, &first, node).await?);
         }
     }
-    let (notes, mut findings): (Vec<_>, Vec<_>) = all.into_iter().partition(|finding| finding.what == "note");
+    let (notes, mut findings): (Vec<_>, Vec<_>) = all.into_iter().partition(|finding| finding.is_note());
     for note in notes {
         message!("note: {}", holdfast_core::escape(&note.why));
     }
@@ -139,11 +140,7 @@ pub(crate) async fn run(
         match &window.remedy {
             // The agent's check has already reported problems with the archive settings.
             Some(_) if matches!(window.reason.as_str(), "no-archive" | "archiving-off") => {}
-            Some(remedy) => findings.push(CheckFinding {
-                what: "journal".into(),
-                why: window.text.clone(),
-                fix: remedy.clone(),
-            }),
+            Some(remedy) => findings.push(Finding::problem("journal", window.text.clone(), remedy.clone())),
             None => message!("{source} is {}", window.text),
         }
     }
@@ -161,7 +158,7 @@ pub(crate) async fn run(
             if findings.is_empty() {
                 return format!("{nodes}{source}: no problems found\n");
             }
-            let lines = findings.iter().map(|CheckFinding { what, why, fix }| {
+            let lines = findings.iter().map(|Finding { what, why, fix, .. }| {
                 format!("FOUND {what}: {why}\n    {}\n", fix.replace('\n', "\n    "))
             });
             nodes + &lines.collect::<String>()

@@ -9,7 +9,7 @@ use crate::{
     rows::JobRow,
 };
 use holdfast_core::{
-    ErrorKind, Fault, JobId, Result,
+    Code, ErrorKind, Fault, JobId, Result,
     fault::{conflict, corrupt, invalid, unavailable},
     message,
 };
@@ -204,9 +204,11 @@ pub(crate) fn show(job: &JobRow, format: Format) -> Result<()> {
                     bytes(job.stats.bytes)
                 ));
             }
-            // Findings also carry results, notes and anomalies: `what` is the category, `why` the text and `fix` the
-            // remedy.
-            for result in job.findings.iter().filter(|finding| finding.what == "result") {
+            for result in job
+                .findings
+                .iter()
+                .filter(|finding| finding.code() == Code::Result)
+            {
                 output::report(&format!("{}\n", holdfast_restore::shown(result.why.as_bytes())));
             }
         }
@@ -214,11 +216,15 @@ pub(crate) fn show(job: &JobRow, format: Format) -> Result<()> {
     for note in job
         .findings
         .iter()
-        .filter(|finding| finding.what == "note" && finding.fix.is_empty())
+        .filter(|finding| finding.is_note() && finding.fix.is_empty())
     {
         message!("note: {}", holdfast_restore::shown(note.why.as_bytes()));
     }
-    for anomaly in job.findings.iter().filter(|finding| finding.what == "anomaly") {
+    for anomaly in job
+        .findings
+        .iter()
+        .filter(|finding| finding.code() == Code::Anomaly)
+    {
         let text = format!("the snapshot is suspect: {}; {}", anomaly.why, anomaly.fix);
         message!("warning: {}", holdfast_restore::shown(text.as_bytes()));
     }
@@ -234,7 +240,11 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
         .unwrap_or_else(|| "no reason was reported".into());
     let id = job.id;
     Err(match job.state.as_str() {
-        job_state::SUCCEEDED => match job.findings.iter().find(|finding| finding.what == "warning") {
+        job_state::SUCCEEDED => match job
+            .findings
+            .iter()
+            .find(|finding| finding.code() == Code::Warning)
+        {
             Some(warning) if job.kind == "backup" => {
                 let separator = if warning.fix.is_empty() { "" } else { "; " };
                 let text = format!(

@@ -26,15 +26,8 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     output::print(&output::rows(&rows, format)?)?;
     if matches!(format, Format::Table | Format::Wide) {
         let to_delete = rows.iter().filter(|row| row.goes).count();
-        let has_extras =
-            (rows.iter().flat_map(|row| &row.stays)).any(|reason| reason.contains("extra backup"));
-        let exception = if has_extras {
-            " (extra backups: one day)"
-        } else {
-            ""
-        };
         message!(
-            "policy {}: {to_delete} of {} will be deleted automatically; each deletion can be undone for 7 days{exception}",
+            "policy {}: {to_delete} of {} will be deleted automatically; each deletion can be undone for 7 days, or for one day if it is an extra backup",
             response.policy,
             output::count_of(rows.len(), "snapshot")
         );

@@ -7,6 +7,7 @@ use crate::{
 };
 use holdfast_client::latest::Completeness;
 use holdfast_core::message;
+use holdfast_job::stored::PathProblem;
 use std::collections::BTreeMap;
 
 /// Number of recent snapshots to fetch; enough to include the new snapshot's predecessors.
@@ -64,7 +65,7 @@ fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> 
     let mut left_out: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for ProblemRow { path, reason, .. } in &snapshot.left_out {
         // The job has a note for each target of a link.
-        if !reason.starts_with(holdfast_policy::selection::LINK_TARGET) {
+        if PathProblem::of(reason) != PathProblem::LinkTarget {
             left_out.entry(reason).or_default().push(path);
         }
     }

@@ -17,6 +17,7 @@ use holdfast_core::{
     fault::{conflict, findings, invalid},
     limits, message,
 };
+use holdfast_job::stored;
 use holdfast_net::{
     client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
     kit::RecoveryKit,
@@ -405,7 +406,7 @@ async fn take_over(cluster: &Cluster, parts: Vec<v1::TakeOverRequest>) -> Result
                 kind: ErrorKind::Conflict,
                 message,
                 ..
-            }) if message.contains("in progress") && Instant::now() < deadline => {
+            }) if stored::waits_for_backups(&message) && Instant::now() < deadline => {
                 if !is_waiting {
                     is_waiting = true;
                     message!("Waiting for running backups to finish.");

@@ -12,13 +12,13 @@ use crate::{
 };
 use futures::future::join_all;
 use holdfast_core::{
-    ErrorKind, Name, Result,
+    Code, ErrorKind, Fault, Name, Result,
     fault::{conflict, denied, invalid, unavailable},
     message,
 };
 use holdfast_net::{
     address::with_port,
-    client::{Addresses, ClientTls, ConnectOptions, Connection, GENERATION_REPLACED, connect},
+    client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
     kit::{KIT_ADMIN, RecoveryKit},
     status::from_status,
 };
@@ -152,6 +152,10 @@ fn choose_survivor<'a>(
     site: &Name,
     previews: Vec<(&'a String, Result<Preview>)>,
 ) -> Result<(&'a String, Preview)> {
+    let is_outdated = |fault: &Fault| fault.code == Some(Code::OldGeneration);
+    let has_old_generation = previews
+        .iter()
+        .any(|(_, preview)| preview.as_ref().is_err_and(is_outdated));
     let (mut answers, mut rejections) = (Vec::new(), Vec::new());
     for (address, preview) in previews {
         match preview {
@@ -184,7 +188,7 @@ fn choose_survivor<'a>(
         .into_iter()
         .max_by_key(|(_, preview)| (preview.last_index, std::cmp::Reverse(preview.missing_bytes)));
     best.ok_or_else(|| {
-        if rejections.iter().any(|reason| reason.contains(GENERATION_REPLACED)) {
+        if has_old_generation {
             let text = format!("no controller of the newest generation answers at site {site}: {}", rejections.join("; "));
             return unavailable(text).with_hint(
                 "start the controllers of the newest generation. If they are lost, add --after-generation with its number",

@@ -3,16 +3,12 @@
 use super::{Layout, service};
 use crate::cli::PrimaryStoreArgs;
 use holdfast_core::{
-    Fault, Result, StoreId,
+    Code, Fault, Result, StoreId,
     fault::{conflict, invalid, io},
     message,
 };
 use holdfast_net::durable;
-use holdfast_store::{
-    BucketAddress, BucketStore, Store as _,
-    admission::{Report, SMALL_UPLOAD_ACCEPTED},
-    find_nesting,
-};
+use holdfast_store::{BucketAddress, BucketStore, Store as _, admission::Report, find_nesting};
 
 /// A bucket that has passed its tests.
 pub(super) struct PreparedBucket {
@@ -46,7 +42,7 @@ pub(super) async fn prepare(layout: &Layout, args: &PrimaryStoreArgs) -> Result<
     }
     let accept = |tested: Result<Report>| match tested {
         // A full bucket must be taken over before it can be collected or left.
-        Err(error) if args.take_over && error.message.contains(SMALL_UPLOAD_ACCEPTED) => {
+        Err(error) if args.take_over && error.code == Some(Code::LargeUploadRefused) => {
             message!(
                 "warning: the bucket may not accept new backups: {}",
                 error.message

@@ -11,13 +11,13 @@ use crate::{
     output::{self, Format, columns},
 };
 use holdfast_core::{ClusterId, ErrorKind, Fault, Result, escape, fault::findings, message};
+use holdfast_job::stored;
 use holdfast_net::{
     drill_report::{Report, Step, Summary, Verdict, duration},
     durable, pem,
     pki::Fingerprint,
     signed_file,
 };
-use holdfast_recovery::Finding;
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
@@ -187,7 +187,7 @@ fn text(report: &Report) -> Result<String> {
         section
     };
     let (suspicions, findings): (Vec<String>, Vec<String>) =
-        (report.other_findings().cloned()).partition(|finding| finding.contains(Finding::SUSPICION));
+        (report.other_findings().cloned()).partition(|finding| stored::is_suspicion(finding));
     lines.extend(section("Suspect backups", suspicions));
     lines.extend(section("Not tested", report.skipped.clone()));
     lines.extend([

@@ -17,6 +17,7 @@ use holdfast_core::{
     fault::{conflict, denied, findings, invalid},
     message,
 };
+use holdfast_job::stored;
 use holdfast_policy::host_recovery::{PROTECT, START_DATABASES, START_SERVICES, STOP};
 use holdfast_proto::v1;
 use holdfast_recovery::{RecoveryPlan, RunKind, RunState, StepState};
@@ -174,10 +175,7 @@ async fn check(
     }
     let mut hint = "correct this, and repeat the command".to_owned();
     let texts = Vec::from_iter(report.findings.iter().map(ToString::to_string));
-    if texts
-        .iter()
-        .any(|text| text.contains("allow-recovery") || text.contains("restore_targets"))
-    {
+    if texts.iter().any(|text| stored::lacks_consent(text)) {
         let options = new_host::consent_options(survey, &args.services, " ");
         hint = format!(
             "if {to} has its data, it needs no recovery. If it is the empty replacement, run this there as root, and \

@@ -2,12 +2,16 @@
 
 use crate::{
     address::{Address, At},
-    cli::{RestoreArgs, RestoreLayout, Timeline},
+    cli::RestoreArgs,
     cluster::Cluster,
 };
-use holdfast_client::events::{database_of, wal_stop};
+use holdfast_client::{
+    events::{database_of, wal_stop},
+    restore::RestoreLayout,
+};
 use holdfast_core::{Result, SourceRef, UnixMillis, fault::invalid, shell};
 use holdfast_driver_dump::client as logical;
+use holdfast_driver_postgres::restore::TargetTimeline;
 use holdfast_job::event::EventId;
 use std::sync::Arc;
 
@@ -44,7 +48,7 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
             }
             args.target.lsn = Some(mark.lsn.to_string());
             args.target.exclusive = true;
-            args.target.timeline = Some(Timeline::Id(stop.timeline));
+            args.target.timeline = Some(TargetTimeline::Is(stop.timeline));
             if stop.is_prepared && args.server.into.is_none() {
                 cluster.notices.warn(
                     "the event is a prepared transaction, which will still hold its locks in the restored cluster; \

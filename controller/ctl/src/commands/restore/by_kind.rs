@@ -1,18 +1,15 @@
 //! Restores a snapshot with the restorer for its source kind, on this machine or through an agent.
 
-use super::{
-    confirm::{self, Origin},
-    request,
-};
+use super::confirm;
 use crate::{
-    cli::{
-        Action, DumpArgs, FilesArgs, GitArgs, KubernetesArgs, RecoverArgs, RestoreArgs, RestoreLayout,
-        ServerArgs, TargetArgs,
-    },
+    cli::{DumpArgs, GitArgs, KubernetesArgs, RecoverArgs, RestoreArgs, ServerArgs},
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
     output::{self, Format},
     progress::Ticker,
+};
+use holdfast_client::restore::{
+    Action, Changes, FileOptions, RecoveryOptions, Resolved, RestoreLayout, directory,
 };
 use holdfast_core::{
     Fault, JobId, Name, Result,
@@ -21,6 +18,7 @@ use holdfast_core::{
 };
 use holdfast_driver_dump::{client as logical, restore::Physical};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo};
+use holdfast_job::restore::Destination;
 use holdfast_kind::restore::Restore;
 use holdfast_net::trace::in_phase;
 use holdfast_proto::v1;
@@ -42,10 +40,10 @@ use tokio::signal::unix::{SignalKind, signal};
 pub(in super::super) struct Request<'a> {
     /// The target directory, from `--to`.
     to: Option<&'a Path>,
-    files: &'a FilesArgs,
-    target: &'a TargetArgs,
+    files: &'a FileOptions,
+    target: &'a RecoveryOptions,
     server: &'a ServerArgs,
-    is_on_agent: bool,
+    agent: Option<&'a Name>,
     git: &'a GitArgs,
     kubernetes: &'a KubernetesArgs,
     delete: bool,
@@ -61,7 +59,7 @@ impl<'a> From<&'a RestoreArgs> for Request<'a> {
             files: &args.files,
             target: &args.target,
             server: &args.server,
-            is_on_agent: args.agent.is_some(),
+            agent: args.agent.as_ref(),
             git: &args.git,
             kubernetes: &args.kubernetes,
             delete: args.delete,
@@ -79,7 +77,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
             files: &args.files,
             target: &args.target,
             server: &args.server,
-            is_on_agent: false,
+            agent: None,
             git: &args.git,
             kubernetes: &args.kubernetes,
             delete: false,
@@ -122,7 +120,8 @@ impl Request<'_> {
         let (Some(rules), Some(driver)) = (rules, holdfast_drivers::client(kind)) else {
             return Err(client::cannot_restore(kind));
         };
-        let restore = self.build(snapshot, kind, |request| driver.prepare(request))?;
+        let changes = self.replay.as_ref().map_or(Changes::None, Changes::Stream);
+        let restore = self.build(snapshot, kind, changes, |request| driver.prepare(request))?;
         self.reject_inapplicable_options(kind, rules)?;
         Ok(Some(restore))
     }
@@ -137,7 +136,7 @@ impl Request<'_> {
             dump: self.dump,
             start: self.target.start,
             server_options: self.target.server_options.as_deref(),
-            is_on_agent: self.is_on_agent,
+            is_on_agent: self.agent.is_some(),
             replay: self.replay.as_ref(),
             on_warning: Arc::new(move |warning: &str| {
                 if let Some(printed) = printed.lock().as_mut() {
@@ -152,11 +151,25 @@ impl Request<'_> {
         &self,
         snapshot: &Snapshot,
         kind: &str,
+        changes: Changes<'_>,
         prepare: impl FnOnce(&client::Request<'_>) -> Result<Prepared>,
     ) -> Result<KindRestore> {
         let printed = PrintedWarnings::default();
         let prepared = prepare(&self.for_driver(kind, Arc::clone(&printed)))?;
+        let destination = match (self.to, &self.server.into) {
+            (Some(dir), _) => directory(dir),
+            (None, Some(name)) => Destination::Server {
+                name: name.clone(),
+                database: prepared.database,
+            },
+            (None, None) => Destination::Command,
+        };
         Ok(KindRestore {
+            resolved: Resolved {
+                changes_database: self.changes_database(kind),
+                ..Resolved::new(snapshot, self.agent, destination, changes)
+            },
+            files: self.files.clone(),
             snapshot: snapshot.clone(),
             kind: kind.to_owned(),
             replay: self.replay.as_ref().map(|replay| replay.options),
@@ -165,16 +178,23 @@ impl Request<'_> {
             printed,
             to: self.to.map(Path::to_path_buf),
             into: self.server.into.clone(),
-            in_place: self.files.in_place,
-            dry_run: self.files.dry_run,
             no_space_check: self.target.no_space_check,
             format: self.format,
         })
     }
 
+    /// Whether the restore writes to an existing database, instead of creating a new one or a new table.
+    fn changes_database(&self, kind: &str) -> bool {
+        let is_database =
+            kind == "postgres" || holdfast_specs::find(kind).is_some_and(|kind| kind.restore.replays_stream);
+        let merges =
+            self.server.keys.is_some() || (!self.dump.table.is_empty() && self.dump.rename.is_none());
+        is_database && (merges || self.server.replace || self.files.in_place)
+    }
+
     /// Fails if an option is given that does not apply to a snapshot of this source kind.
     fn reject_inapplicable_options(&self, kind: &str, rules: &Restore) -> Result<()> {
-        let mut recovery = request::recovery_options(self.target);
+        let mut recovery = self.target.clone();
         if self.replay.is_some() {
             // The replay has consumed these two options, so they must not be rejected below.
             (recovery.at, recovery.latest) = (None, false);
@@ -265,7 +285,7 @@ impl Request<'_> {
             recover_to: recover_to.cloned(),
             accept_loss: target.accept_loss,
         };
-        self.build(snapshot, "postgres", |request| {
+        self.build(snapshot, "postgres", recover_to.into(), |request| {
             logical::prepare(request, Some(physical))
         })
         .map(Some)
@@ -286,6 +306,7 @@ type PrintedWarnings = Arc<Mutex<Option<Vec<String>>>>;
 /// A restore whose options are valid for the snapshot's kind.
 pub(crate) struct KindRestore {
     snapshot: Snapshot,
+    pub(crate) resolved: Resolved,
     pub(crate) kind: String,
     /// Set if a stream is replayed.
     pub(crate) replay: Option<ReplayOptions>,
@@ -295,8 +316,7 @@ pub(crate) struct KindRestore {
     printed: PrintedWarnings,
     to: Option<PathBuf>,
     into: Option<String>,
-    in_place: bool,
-    dry_run: bool,
+    files: FileOptions,
     no_space_check: bool,
     format: Format,
 }
@@ -322,7 +342,7 @@ impl Restorer for SharedRestorer {
 #[derive(Serialize)]
 struct KindRestoreReport<'a> {
     #[serde(flatten)]
-    origin: Origin,
+    resolved: &'a Resolved,
     source_kind: &'a str,
     dry_run: bool,
     #[serde(flatten)]
@@ -333,8 +353,8 @@ impl KindRestore {
     /// The options for [`Self::run`], with new progress counters and a new cancellation flag.
     pub(crate) fn options(&self) -> RestoreOptions {
         RestoreOptions {
-            in_place: self.in_place,
-            dry_run: self.dry_run,
+            in_place: self.files.in_place,
+            dry_run: self.files.dry_run,
             no_space_check: self.no_space_check,
             ..RestoreOptions::default()
         }
@@ -355,13 +375,13 @@ impl KindRestore {
         let restoring = restorer::restore(Box::new(self.restorer.clone()), &self.snapshot, dir, options);
         in_phase("restore", &self.snapshot.root().clear.source, restoring)
             .await
+            .map(Report::without_codes)
             .map_err(Fault::from)
     }
 
     pub(in super::super) async fn run_locally(&self) -> Result<()> {
         let (options, format) = (self.options(), self.format);
-        let origin = Origin::of(&self.snapshot, confirm::this_host());
-        origin.print(format);
+        confirm::announce(&self.resolved, &self.files, format).await?;
         *self.printed.lock() = Some(Vec::new());
         let cancel = Arc::clone(&options.cancel);
         let mut terminate = signal(SignalKind::terminate()).map_err(io("handle SIGTERM"))?;
@@ -380,9 +400,9 @@ impl KindRestore {
         ticker.stop().await;
         let report = &outcome?;
         let restored = KindRestoreReport {
-            origin,
+            resolved: &self.resolved,
             source_kind: &self.kind,
-            dry_run: self.dry_run,
+            dry_run: self.files.dry_run,
             report,
         };
         output::report_as(&restored, format, || format!("{}\n", report.summary))?;
@@ -411,15 +431,15 @@ impl KindRestore {
             snapshot: bytes_of(self.snapshot.root().clear.snapshot.as_bytes()),
             target: destination.into(),
             options,
-            in_place: self.in_place,
-            dry_run: self.dry_run,
+            in_place: self.files.in_place,
+            dry_run: self.files.dry_run,
             no_space_check: self.no_space_check,
         })
     }
 
     pub(super) async fn run_on_agent(&self, cluster: &Cluster, agent: &Name) -> Result<()> {
         let spec = self.agent_spec()?;
-        Origin::of(&self.snapshot, agent.to_string()).print(self.format);
+        confirm::announce(&self.resolved, &self.files, self.format).await?;
         let job = submit(cluster, agent, spec).await?;
         job::finish(job::follow(cluster, job).await?, self.format)
     }

@@ -2,68 +2,44 @@
 //! terminal.
 
 use crate::{
-    cli::FilesArgs,
     output::{self, Format},
     prompt,
 };
-use holdfast_core::{limits::LISTED_PROBLEMS_MAX, message};
-use holdfast_restore::{
-    Snapshot,
-    plan::{OnPlan, Plan},
-    shown,
-};
-use serde::Serialize;
+use holdfast_client::restore::{FileOptions, Resolved};
+use holdfast_core::{ErrorKind, Fault, Result, limits::LISTED_PROBLEMS_MAX, message};
+use holdfast_restore::plan::{OnPlan, Plan};
 use std::io::{IsTerminal as _, stderr, stdin, stdout};
 use tokio::sync::{mpsc, oneshot};
 
 /// Number of paths that are shown per section of a restore plan. `-o wide` shows all that the plan lists.
 const SHOWN_PATHS_MAX: usize = 10;
 
-/// The snapshot that is restored, and the host that it is restored to.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct Origin {
-    source: String,
-    snapshot: String,
-    snapshot_finished_at: String,
-    /// The host on which the snapshot was taken.
-    snapshot_host: String,
-    /// The target host.
-    host: String,
-    /// The agent that took the snapshot.
-    #[serde(skip)]
-    agent: String,
-}
-
-impl Origin {
-    pub(super) fn of(snapshot: &Snapshot, host: String) -> Self {
-        let root = snapshot.root();
-        Self {
-            source: root.clear.source.to_string(),
-            snapshot: root.clear.snapshot.to_string(),
-            snapshot_finished_at: output::time(root.clear.finished_at).unwrap_or_default(),
-            snapshot_host: shown(&root.sealed.hostname),
-            host,
-            agent: root.clear.source.agent.to_string(),
-        }
+/// Prints where a restore writes and which state it restores. Asks before it changes a database.
+pub(super) async fn announce(resolved: &Resolved, args: &FileOptions, format: Format) -> Result<()> {
+    let Resolved {
+        source,
+        snapshot,
+        snapshot_finished_at,
+        host,
+        destination,
+        recovery_point,
+        ..
+    } = resolved;
+    let text = format!(
+        "{source}@{snapshot} from {snapshot_finished_at}, to host {host}\n  destination: {destination}\n  recovery point: {recovery_point}"
+    );
+    match format {
+        Format::Table | Format::Wide => output::report(&format!("{text}\n")),
+        Format::Name | Format::Json | Format::Yaml => message!("{text}"),
     }
-
-    pub(super) fn print(&self, format: Format) {
-        let Self {
-            source,
-            snapshot,
-            snapshot_finished_at,
-            host,
-            ..
-        } = self;
-        print_line(
-            &format!("{source}@{snapshot} from {snapshot_finished_at}, to host {host}"),
-            format,
-        );
+    let question = "This changes the data of an existing database. Continue?";
+    if resolved.changes_database && !ask(question, args, format).await {
+        return Err(Fault::new(
+            ErrorKind::Interrupted,
+            "nothing was restored or changed",
+        ));
     }
-}
-
-pub(crate) fn this_host() -> String {
-    shown(rustix::system::uname().nodename().to_bytes())
+    Ok(())
 }
 
 /// Prints a human-readable line, keeping it out of machine-readable output.
@@ -107,7 +83,7 @@ pub(crate) fn warn_if_transient(target: &std::path::Path) {
 }
 
 /// Prints the restore plan and returns whether to proceed. Prompts only in an interactive session.
-pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, format: Format) -> bool {
+pub(super) async fn approve(plan: &Plan, resolved: &Resolved, args: &FileOptions, format: Format) -> bool {
     let shown_paths = if format == Format::Wide {
         LISTED_PROBLEMS_MAX
     } else {
@@ -119,12 +95,10 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
             .iter()
             .for_each(|path| print_line(&format!("      {path}"), format));
     }
-    let Origin {
-        snapshot_host,
-        host,
-        agent,
-        ..
-    } = origin;
+    let Resolved {
+        snapshot_host, host, ..
+    } = resolved;
+    let agent = &resolved.source.agent;
     // Every container has a host name of its own.
     let is_other_host = snapshot_host != host && !plan.is_target_empty && !is_in_container();
     if is_other_host {
@@ -133,14 +107,19 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
              --agent {agent} to restore them to their original host"
         );
     }
+    !(is_other_host || plan.is_risky()) || ask("Continue?", args, format).await
+}
+
+/// Returns whether to proceed. Prompts only in an interactive session.
+async fn ask(question: &str, args: &FileOptions, format: Format) -> bool {
     let is_interactive = matches!(format, Format::Table | Format::Wide)
         && stdin().is_terminal()
         && stdout().is_terminal()
         && stderr().is_terminal();
-    if args.dry_run || args.yes || !is_interactive || !(is_other_host || plan.is_risky()) {
+    if args.dry_run || args.yes || !is_interactive {
         return true;
     }
-    output::report("Continue? [y/N] ");
+    output::report(&format!("{question} [y/N] "));
     tokio::select! {
         answer = prompt::consent() => answer.unwrap_or(false),
         _ = tokio::signal::ctrl_c() => false,

@@ -6,7 +6,7 @@ use crate::{
     rows::{ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::LocalOutcome;
-use holdfast_core::{Fault, Result};
+use holdfast_core::{Code, Fault, Result};
 use holdfast_proto::job_state;
 use holdfast_restore::{restorer::Report, shown};
 
@@ -83,8 +83,7 @@ impl Description {
     pub(crate) fn of_job(job: &JobRow) -> Self {
         let stats = &job.stats;
         let has_result = matches!(job.state.as_str(), job_state::SUCCEEDED | job_state::PARTIAL);
-        // The agent reports the lines of its restore plan as findings with the subject "plan".
-        let plan = job.findings.iter().filter(|finding| finding.what == "plan");
+        let plan = job.findings.iter().filter(|finding| finding.is_plan());
         let mut messages: Vec<String> = plan.map(|finding| shown(finding.why.as_bytes())).collect();
         messages.extend(
             job.limit_warnings()
@@ -99,7 +98,7 @@ impl Description {
             }
         };
         let summary = report::summary(stats.files, stats.bytes, stats.dirs, stats.symlinks, stats.others);
-        let statement = job.findings.iter().find(|finding| finding.what == "result");
+        let statement = job.findings.iter().find(|finding| finding.code() == Code::Result);
         if let Some(statement) = statement {
             messages.retain(|message| message.strip_prefix("note: ") != Some(&statement.why));
         }

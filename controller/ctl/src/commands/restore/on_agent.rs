@@ -6,11 +6,10 @@ use crate::{
     cluster::Cluster,
     commands::backup::job,
     output::{self, Format},
-    rows::{CheckFinding, ClusterReportRow, JobRow},
+    rows::{ClusterReportRow, Finding, JobRow},
 };
-use holdfast_client::restore::{AgentRestore, RestorePlan};
-use holdfast_core::{Result, fault::unsupported, message};
-use holdfast_driver_postgres::restore::RETURN_TO_PRODUCTION;
+use holdfast_client::restore::{AgentRestore, Prepared};
+use holdfast_core::{Code, Result, message};
 use holdfast_proto::job_state;
 use holdfast_restore::Snapshot;
 
@@ -18,25 +17,17 @@ use holdfast_restore::Snapshot;
 pub(super) async fn run(
     cluster: &Cluster,
     restore: &AgentRestore,
-    plan: &RestorePlan,
+    prepared: &Prepared,
     snapshot: Option<&Snapshot>,
     args: &RestoreArgs,
 ) -> Result<()> {
     let format = args.output.output;
     let finished = job::follow(cluster, restore.submit(cluster).await?).await?;
-    if plan.is_postgres {
-        let report = finished.postgres.as_ref();
-        let is_isolated = report.is_some_and(|cluster| cluster.complete && !cluster.is_production);
-        finish(finished, format)?;
-        if args.target.production && is_isolated {
-            let text = "an isolated copy was restored, because the agent or the controller does not support --production";
-            return Err(unsupported(text).with_hint(RETURN_TO_PRODUCTION));
-        }
-        return Ok(());
+    if prepared.is_postgres {
+        return finish(finished, format);
     }
     let has_succeeded = finished.state == job_state::SUCCEEDED;
-    // The agent reports the lines of its restore plan as findings with the subject "plan".
-    for finding in finished.findings.iter().filter(|finding| finding.what == "plan") {
+    for finding in finished.findings.iter().filter(|finding| finding.is_plan()) {
         super::confirm::print_line(
             &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
             format,
@@ -44,8 +35,16 @@ pub(super) async fn run(
     }
     crate::report::lines(&notes(&finished));
     let is_empty = has_no_files(&finished) && !args.files.dry_run;
+    let findings = finished.findings.clone();
     if let Err(fault) = job::finish(finished, format) {
-        return Err(original::advise(cluster, fault, (&plan.source, snapshot), args).await);
+        return Err(original::advise(
+            cluster,
+            fault,
+            &findings,
+            (&prepared.resolved.source, snapshot),
+            args,
+        )
+        .await);
     }
     if has_succeeded && is_empty {
         message!("{}", super::report::NO_FILES);
@@ -57,8 +56,8 @@ pub(super) async fn run(
             } else {
                 "restored"
             },
-            plan.source,
-            plan.snapshot,
+            prepared.resolved.source,
+            prepared.resolved.snapshot,
             args.dir().display(),
             restore.agent
         );
@@ -120,12 +119,17 @@ pub(super) fn describe_cluster(
     outcome
 }
 
-/// Returns notes on the differences between the restored files and the snapshot. They are the job's findings, except
-/// those with the subject (`what`) "plan", which are the lines of the restore plan.
+/// Returns notes on the differences between the restored files and the snapshot.
 pub(super) fn notes(job: &JobRow) -> Vec<String> {
-    let (owners, others): (Vec<_>, Vec<_>) = job.findings.iter().partition(|finding| finding.what == "owner");
+    let (owners, others): (Vec<_>, Vec<_>) = job
+        .findings
+        .iter()
+        .partition(|finding| finding.code() == Code::Owner);
     let mut lines = owners::notes(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
-    for CheckFinding { why, fix, .. } in others.into_iter().filter(|finding| finding.what != "plan") {
+    let is_difference = |finding: &&Finding| {
+        !finding.is_plan() && !matches!(finding.code(), Code::NotRestoreTarget | Code::NoSuchPath)
+    };
+    for Finding { why, fix, .. } in others.into_iter().filter(is_difference) {
         lines.push(format!("note: {why}"));
         if !fix.is_empty() {
             lines.push(format!("note: {fix}"));

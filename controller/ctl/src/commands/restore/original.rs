@@ -4,18 +4,12 @@
 //! advice therefore limits both the permission and the target to the directories of the source.
 
 use crate::{cli::RestoreArgs, cluster::Cluster};
-use holdfast_core::{ErrorKind, Fault, Name, SourceRef, escape, shell};
+use holdfast_core::{Code, Fault, Name, SourceRef, escape, shell};
+use holdfast_job::finding::{Finding, with_code};
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
 use std::path::{Path, PathBuf};
 
-/// The part of an agent's error that identifies a target outside `restore_targets`.
-const REFUSAL: &str = "is not a restore target on this host";
-/// The text that precedes the path of a non-default configuration file in that error.
-const CONFIG_PREFIX: &str = "The agent's configuration file is `";
-
-/// The part of an agent's error that follows a path which the snapshot lacks.
-const MISSING: &str = "is not in this snapshot";
 /// Advice in an agent's error that applies only to a local restore.
 const DELETE_ADVICE: &str = ", or use --delete to remove it";
 
@@ -27,31 +21,30 @@ pub(crate) fn allow_command(source: &SourceRef) -> String {
     )
 }
 
-/// The `--config` option that [`allow_command`] needs on the host that sent `refusal`, after a space. It is empty for
-/// the default file.
-pub(crate) fn config_option(refusal: &str) -> String {
-    refusal
-        .rsplit_once(CONFIG_PREFIX)
-        .and_then(|(_, rest)| rest.split_once('`'))
-        .map(|(path, _)| format!(" --config {}", shell::word(&escape(path))))
-        .unwrap_or_default()
+/// The `--config` option that [`allow_command`] needs, after a space, if a job failed because of `restore_targets`. It is
+/// empty for the default file.
+pub(crate) fn config_option(findings: &[Finding]) -> Option<String> {
+    let refusal = with_code(findings, Code::NotRestoreTarget).next()?;
+    Some(match refusal.what.as_str() {
+        "" => String::new(),
+        path => format!(" --config {}", shell::word(&escape(path))),
+    })
 }
 
 /// Adapts the advice in an agent's error, which was written for a local restore.
-fn adapt_to_agent(mut fault: Fault, source: &SourceRef, args: &RestoreArgs) -> Fault {
+fn adapt_to_agent(mut fault: Fault, findings: &[Finding], source: &SourceRef, args: &RestoreArgs) -> Fault {
     if let Some(agent) = &args.agent {
         let with_agent = format!("use --agent {agent} --strip-prefix");
         fault.message = (fault.message.replace("use --strip-prefix", &with_agent)).replace(DELETE_ADVICE, "");
     }
     // A search by name also finds a file whose path has a symbolic link, which a snapshot records resolved.
-    let mut paths = args.files.paths.iter().map(Path::new);
-    let is_missing = |path: &&Path| fault.message.contains(&format!("{} {MISSING}", path.display()));
-    let Some(path) = paths.find(is_missing) else {
+    let missing = with_code(findings, Code::NoSuchPath).next();
+    let Some(path) = missing.map(|finding| Path::new(&finding.what)) else {
         return fault;
     };
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let text = format!(
-        "restore of {source} failed: {} {MISSING}",
+        "restore of {source} failed: {} is not in this snapshot",
         escape(&path.to_string_lossy())
     );
     Fault::new(fault.kind, text).with_hint(format!(
@@ -64,14 +57,15 @@ fn adapt_to_agent(mut fault: Fault, source: &SourceRef, args: &RestoreArgs) -> F
 pub(super) async fn advise(
     cluster: &Cluster,
     fault: Fault,
+    findings: &[Finding],
     (source, snapshot): (&SourceRef, Option<&Snapshot>),
     args: &RestoreArgs,
 ) -> Fault {
     let target = args.dir();
     let is_original = args.files.strip_prefix.as_deref().unwrap_or(Path::new("/")) == target;
-    let is_refusal = is_original && fault.kind == ErrorKind::Denied && fault.message.contains(REFUSAL);
-    let Some(agent) = args.agent.as_ref().filter(|_| is_refusal) else {
-        return adapt_to_agent(fault, source, args);
+    let config = config_option(findings).filter(|_| is_original);
+    let Some((agent, config)) = args.agent.as_ref().zip(config) else {
+        return adapt_to_agent(fault, findings, source, args);
     };
     let found = cluster.source(source).await.ok().flatten();
     let Some(files) = found.and_then(|found| found.files) else {
@@ -89,7 +83,7 @@ pub(super) async fn advise(
     {
         roots.retain(|root| root.as_bytes() != tree.path.as_slice());
     }
-    let hint = next_steps(source, agent, target, &roots, &config_option(&fault.message));
+    let hint = next_steps(source, agent, target, &roots, &config);
     if target != Path::new("/") {
         return fault.with_hint(hint);
     }

@@ -1,10 +1,11 @@
 //! Prints the result of a restore to this machine, as text, JSON or YAML.
 
-use super::{confirm::Origin, owners, postgres_report};
+use super::{owners, postgres_report};
 use crate::{
     output::{self, Format, bytes, count_of},
     rows::ClusterReportRow,
 };
+use holdfast_client::restore::Resolved;
 use holdfast_core::{ErrorKind, Fault, Result, message};
 use holdfast_restore::{OnRemoval, Problem, Problems, RestoreReport, plan::Plan, shown};
 use parking_lot::Mutex;
@@ -20,7 +21,7 @@ pub(super) const NO_FILES: &str =
 struct RestoreOutput {
     dry_run: bool,
     #[serde(flatten)]
-    origin: Origin,
+    resolved: Resolved,
     target: String,
     files: u64,
     dirs: u64,
@@ -73,6 +74,7 @@ impl From<Problem> for FailedPath {
             kind,
             reason,
             hint,
+            code: _,
         } = problem;
         Self {
             path: shown(&path),
@@ -129,7 +131,7 @@ pub(super) fn has_no_files(report: &RestoreReport) -> bool {
 /// Prints the report and its notes, and returns the command's outcome.
 pub(super) fn finish(
     report: RestoreReport,
-    origin: Origin,
+    resolved: Resolved,
     target: &Path,
     dry_run: bool,
     removed_paths: Vec<String>,
@@ -176,7 +178,7 @@ pub(super) fn finish(
         modes_left,
         delete_withheld: is_delete_withheld,
         plan,
-        origin,
+        resolved,
         problems_count: problems.count,
         problems: problems.listed.into_iter().map(FailedPath::from).collect(),
         postgres: cluster,
@@ -289,12 +291,25 @@ pub(super) fn outcome(problems: &Problems) -> Result<()> {
 mod tests {
     use super::*;
 
+    fn resolved() -> Resolved {
+        Resolved {
+            source: "web1/files".parse().unwrap(),
+            snapshot: holdfast_core::SnapshotId::generate(),
+            snapshot_finished_at: String::new(),
+            snapshot_host: "web1".into(),
+            host: "web1".into(),
+            destination: holdfast_client::restore::directory(Path::new("/x")),
+            recovery_point: holdfast_job::restore::Point::BeforeEvent,
+            changes_database: false,
+        }
+    }
+
     #[test]
     fn a_restore_with_failed_paths_exits_as_partial() {
         assert!(
             finish(
                 RestoreReport::default(),
-                Origin::default(),
+                resolved(),
                 Path::new("/x"),
                 false,
                 Vec::new(),
@@ -308,6 +323,7 @@ mod tests {
             kind: ErrorKind::Corrupt,
             reason: "damaged".into(),
             hint: Some("choose another".into()),
+            code: None,
         };
         let problems = Problems {
             listed: vec![problem],
@@ -319,7 +335,7 @@ mod tests {
         };
         let fault = finish(
             report,
-            Origin::default(),
+            resolved(),
             Path::new("/x"),
             false,
             Vec::new(),

@@ -1,11 +1,7 @@
-//! Converts the arguments of `restore` and `recover` to the client library's request.
+//! Converts the arguments of `restore` to the client library's request.
 
-use crate::{
-    address::Address,
-    cli::{Action, FilesArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline},
-};
-use holdfast_client::restore::{FileOptions, RecoveryOptions, RestoreRequest};
-use holdfast_driver_postgres::restore::{TargetAction, TargetTimeline};
+use crate::{address::Address, cli::RestoreArgs};
+use holdfast_client::restore::{RecoveryOptions, RestoreRequest};
 use holdfast_driver_volumes::restore as volumes;
 use holdfast_job::event::EventId;
 use holdfast_restore::latest::Scope;
@@ -16,11 +12,11 @@ pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest 
         agent: args.agent.clone(),
         to: args.dir().to_path_buf(),
         delete: args.delete,
-        files: file_options(&args.files, &args.target),
+        files: args.files.clone(),
         scope: scope(args),
         recovery: RecoveryOptions {
             before: args.before.and_then(EventId::stream_position),
-            ..recovery_options(&args.target)
+            ..args.target.clone()
         },
     }
 }
@@ -43,51 +39,4 @@ fn scope(args: &RestoreArgs) -> Scope {
         args.git.repository.as_deref(),
         &args.kubernetes.namespaces,
     )
-}
-
-pub(in super::super) fn file_options(files: &FilesArgs, target: &TargetArgs) -> FileOptions {
-    FileOptions {
-        paths: files.paths.clone(),
-        tablespaces: files.tablespaces.clone(),
-        as_files: files.layout == RestoreLayout::Files,
-        in_place: files.in_place,
-        numeric_owner: files.numeric_owner,
-        strip_prefix: files.strip_prefix.clone(),
-        keep_newer: files.keep_newer,
-        only_missing: files.only_missing,
-        overwrite: files.overwrite,
-        dry_run: files.dry_run,
-        no_space_check: target.no_space_check,
-    }
-}
-
-pub(in super::super) fn recovery_options(target: &TargetArgs) -> RecoveryOptions {
-    RecoveryOptions {
-        at: target.at.clone(),
-        before: None,
-        xid: target.xid,
-        lsn: target.lsn.clone(),
-        name: target.name.clone(),
-        immediate: target.immediate,
-        latest: target.latest,
-        accept_loss: target.accept_loss,
-        exclusive: target.exclusive,
-        action: Some(match target.action {
-            Action::Promote => TargetAction::Promote,
-            Action::Pause => TargetAction::Pause,
-            Action::Shutdown => TargetAction::Shutdown,
-        }),
-        timeline: target.timeline.map(|timeline| match timeline {
-            Timeline::Latest => TargetTimeline::Latest,
-            Timeline::Current => TargetTimeline::Current,
-            Timeline::Id(timeline) => TargetTimeline::Is(timeline),
-        }),
-        standby: target.standby,
-        primary: target.primary.clone(),
-        restore_command: target.restore_command.clone(),
-        start: target.start,
-        instant: target.instant,
-        production: target.production,
-        server_options: target.server_options.clone(),
-    }
 }

@@ -25,6 +25,8 @@ row! {
     /// A problem in the parts that a person needs to act on it.
     #[derive(Debug, Serialize)]
     struct Explanation {
+        /// Identifies the kind of problem.
+        code: String,
         subject: Option<String>,
         title: String,
         cause: String,
@@ -50,6 +52,12 @@ impl Alert {
         warnings.iter().zip(severities).enumerate().map(alert).collect()
     }
 
+    /// Whether this is the problem `code` of `subject`.
+    pub(super) fn is(&self, code: &str, subject: &str) -> bool {
+        (self.explanation.as_ref())
+            .is_some_and(|found| found.code == code && found.subject.as_deref() == Some(subject))
+    }
+
     /// The alert for a certificate that has a problem.
     pub(super) fn of_certificate(certificate: &Certificate) -> Option<Self> {
         let next = certificate.next.clone()?;
@@ -58,6 +66,7 @@ impl Alert {
             severity: WARNING.into(),
             text: certificate.warning()?,
             explanation: Some(Explanation {
+                code: "certificate_expires".into(),
                 subject: Some(certificate.title()),
                 title: "Certificate needs renewal".into(),
                 cause: certificate.problem.clone()?,
@@ -79,6 +88,7 @@ impl Alert {
             severity: severity.into(),
             text: format!("{subject}: {cause}; {next_step}"),
             explanation: Some(Explanation {
+                code: "certificate_expires".into(),
                 subject: Some(subject.into()),
                 title: title.into(),
                 cause,
@@ -151,6 +161,7 @@ mod tests {
     /// A status with `count` problems, of which the first is critical.
     fn status(count: usize, is_explained: bool) -> Status {
         let explanation = v1::WarningExplanation {
+            code: "backup_failed".into(),
             subject: "web1/a".into(),
             title: "Backup failed".into(),
             cause: "a disk is full".into(),

@@ -12,13 +12,12 @@ use crate::{
     rows::{SnapshotRow, id},
 };
 use holdfast_core::{
-    ErrorKind, Fault, Generation, Result, SnapshotId, SourceRef, VaultId,
+    Code, ErrorKind, Fault, Generation, Result, SnapshotId, SourceRef, VaultId,
     fault::{denied, not_found, unavailable},
     is_range_entry, message,
 };
 use holdfast_net::status::from_status;
 use holdfast_proto::v1::{self, verify_stores_response::Body};
-use holdfast_repo::RepoError;
 use holdfast_restore::{Problem, Progress, Verifier, VerifyReport, shown};
 use serde::Serialize;
 use std::{
@@ -57,6 +56,8 @@ struct Finding {
     object: String,
     problem: String,
     snapshots: Vec<SnapshotId>,
+    #[serde(skip)]
+    code: Option<Code>,
 }
 
 impl Finding {
@@ -65,14 +66,19 @@ impl Finding {
             object,
             problem,
             snapshots,
+            code: None,
         }
+    }
+
+    fn with_code(self, code: Option<Code>) -> Self {
+        Self { code, ..self }
     }
 }
 
 impl Report {
     /// Whether every finding is about a missing key epoch. Findings carry their cause only as text.
     fn lacks_only_keys(&self) -> bool {
-        let lacks_key = |finding: &Finding| finding.problem.contains(RepoError::UNKNOWN_KEY);
+        let lacks_key = |finding: &Finding| finding.code == Some(Code::UnknownKey);
         self.findings.len() as u64 == self.findings_count && self.findings.iter().all(lacks_key)
     }
 
@@ -99,8 +105,12 @@ impl Report {
         self.chunks += result.chunks;
         self.chunk_bytes += result.bytes;
         let listed = result.findings.listed.len() as u64;
-        for Problem { path, reason, .. } in result.findings.listed {
-            let finding = Finding::new(describe_path(&shown(&path)), reason, snapshots.to_vec());
+        for Problem {
+            path, reason, code, ..
+        } in result.findings.listed
+        {
+            let finding =
+                Finding::new(describe_path(&shown(&path)), reason, snapshots.to_vec()).with_code(code);
             self.add(finding, format);
         }
         self.findings_count += result.findings.count.saturating_sub(listed);
@@ -127,9 +137,8 @@ pub(crate) async fn run(
 fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
     // A finding whose object is a controller means that the member could not be verified, not that data is damaged.
     let is_about_controller = |finding: &Finding| finding.object.starts_with("controller ");
-    let is_about_unchecked_store = |finding: &Finding| {
-        finding.object.starts_with("store ") && finding.problem.starts_with("cannot check")
-    };
+    let is_about_unchecked_store =
+        |finding: &Finding| finding.object.starts_with("store ") && finding.code == Some(Code::NotVerified);
     match report.findings_count {
         0 if is_one_source && !report.without_keys.is_empty() => Err(denied(
             "the source was not verified, because this user has no keys for its vault",
@@ -222,13 +231,18 @@ async fn verify_stores(
         match message.body {
             Some(Body::Finding(v1::Finding {
                 object,
+                is_unverified,
                 problem,
                 snapshots,
             })) => {
                 let snapshots: Vec<SnapshotId> =
                     snapshots.iter().map(|raw| id(raw)).collect::<Result<_>>()?;
                 let affected = Vec::from_iter(snapshots.iter().map(ToString::to_string));
-                report.add(Finding::new(object, problem, snapshots), format);
+                report.add(
+                    Finding::new(object, problem, snapshots)
+                        .with_code(is_unverified.then_some(Code::NotVerified)),
+                    format,
+                );
                 if !affected.is_empty() && matches!(format, Format::Table | Format::Wide) {
                     message!("  affected snapshots: {}", affected.join(", "));
                 }
@@ -289,7 +303,10 @@ async fn verify_snapshots(
             match outcome {
                 Err(fault) if affects_only_one_object(&fault) => {
                     let object = format!("snapshot {} of {}", row.id, row.source);
-                    report.add(Finding::new(object, fault.message, vec![row.id]), format);
+                    report.add(
+                        Finding::new(object, fault.message, vec![row.id]).with_code(fault.code),
+                        format,
+                    );
                 }
                 other => other?,
             }
@@ -366,7 +383,8 @@ async fn verify_journals(
                         .filter(|file| file.page == page_id)
                         .map(|file| file.name.as_str())
                         .collect();
-                    let finding = Finding::new(describe_path(&names.join(" ")), fault.message, Vec::new());
+                    let finding = Finding::new(describe_path(&names.join(" ")), fault.message, Vec::new())
+                        .with_code(fault.code);
                     report.add(finding, format);
                 }
                 Err(fault) => return Err(fault),

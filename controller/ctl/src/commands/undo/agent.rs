@@ -8,20 +8,16 @@ use crate::{
 };
 use holdfast_client::cluster::wire_source;
 use holdfast_core::{
-    ErrorKind, Fault, Result,
-    fault::{internal, invalid, unsupported},
+    Code, ErrorKind, Fault, Result,
+    fault::{internal, invalid},
 };
-use holdfast_job::undo::{Order, Report};
-use holdfast_proto::{undo::REPORT_FINDING, v1};
+use holdfast_job::undo::{Order, Report, Undo};
+use holdfast_proto::v1;
 use parking_lot::Mutex;
-use serde_json::json;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
-
-/// Part of the error with which an agent that predates this kind of undo rejects the job.
-pub(super) const OLD_AGENT_ERROR: &str = "does not apply to the snapshot";
 
 pub(super) struct Prepared {
     request: v1::RunUndoRequest,
@@ -50,15 +46,11 @@ pub(super) fn prepare(args: &UndoArgs, order: Order) -> Result<Prepared> {
 
 impl Prepared {
     pub(super) async fn run(&self, cluster: &Cluster, commit: bool) -> Result<Report> {
-        // An approver reads the options, so the defaults are omitted.
-        let (mut options, defaults) = (json!(*self.order.lock()), json!(Order::default()));
-        if let Some(fields) = options.as_object_mut() {
-            fields.retain(|name, value| *value != defaults[name]);
-        }
+        let order = Box::new(self.order.lock().clone());
         let request = v1::RunUndoRequest {
             request_id: request_id(),
             mode: if commit { "commit" } else { "preview" }.into(),
-            options: options.to_string(),
+            options: Undo::Events { order, commit }.options().to_string(),
             ..self.request.clone()
         };
         let id = job_id(&cluster.call(Control::run_undo, &request).await?.job)?;
@@ -81,10 +73,6 @@ impl Prepared {
         }
         let job = finished?;
         job::outcome(&job).map_err(|error| match job.error.as_deref() {
-            Some(reason) if reason.contains(OLD_AGENT_ERROR) => {
-                unsupported(format!("agent {} is too old for this", job.agent))
-                    .with_hint("upgrade it, or use --into")
-            }
             _ if error.kind == ErrorKind::Interrupted => {
                 Fault::new(error.kind, format!("job {id} was interrupted"))
                     .with_hint("repeat the command with --dry-run to see what remains to be undone")
@@ -92,7 +80,10 @@ impl Prepared {
             Some(reason) => Fault::new(error.kind, format!("agent {}: {reason}", job.agent)),
             None => error,
         })?;
-        let finding = job.findings.iter().find(|finding| finding.what == REPORT_FINDING);
+        let finding = job
+            .findings
+            .iter()
+            .find(|finding| finding.code() == Code::UndoReport);
         let report: Report = serde_json::from_str(
             &finding
                 .ok_or_else(|| internal(format!("job {id} reported no result")))?

@@ -1,28 +1,28 @@
 //! `undo` for deleted files, which an agent restores in place.
 
-use super::{CANCEL_POLL_INTERVAL, agent::OLD_AGENT_ERROR, cancelled, recreated};
+use super::{CANCEL_POLL_INTERVAL, cancelled, recreated};
 use crate::{
     address::{Address, At},
     cli::UndoArgs,
-    cluster::{Cluster, bytes_of},
-    commands::{backup::job, restore::by_kind::submit},
+    cluster::Cluster,
+    commands::backup::job,
     rows::{JobRow, SnapshotRow},
 };
-use holdfast_client::data::Opener;
+use holdfast_client::{
+    cluster::{Control, job_id, request_id, wire_source},
+    data::Opener,
+};
 use holdfast_core::{
-    ErrorKind, Fault, Name, Result, SnapshotId, count_of,
+    Code, ErrorKind, Fault, Name, Result, SnapshotId, SourceRef, count_of,
     fault::{internal, invalid, not_found, unsupported},
     shell,
 };
 use holdfast_job::{
     event::EventId,
-    undo::{Item, Outcome},
+    undo::{Deletion, Item, Outcome},
 };
 use holdfast_proto::{job_state, v1};
-use holdfast_restore::{
-    Snapshot, shown,
-    undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
-};
+use holdfast_restore::{Snapshot, shown, undo::files::Lost};
 use serde_json::{Value, json};
 use std::{
     os::unix::ffi::OsStrExt as _,
@@ -40,7 +40,8 @@ const NEIGHBOURS_MAX: usize = 20;
 pub(super) struct Prepared {
     agent: Name,
     /// `None` if no file remains to be restored.
-    spec: Option<v1::SourceRestoreSpec>,
+    source: SourceRef,
+    deletion: Option<Deletion>,
     /// The `restore` command for the event's snapshot, without a target.
     restore: String,
     notes: Vec<String>,
@@ -162,10 +163,7 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
         Some((dir, index)) => left_out(&opener, args, &rows, index, dir.parent().unwrap_or(&dir)).await,
         None => Vec::new(),
     };
-    let mut request = Request {
-        undo_until: second.id,
-        deleted_again: Vec::new(),
-    };
+    let mut deleted_again = Vec::new();
     let (mut deleted, mut unread) = (0, 0);
     for row in if args.again { &[] } else { later } {
         if args.cancel.load(Relaxed) {
@@ -182,9 +180,7 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
         match compared {
             Ok((count, next)) => {
                 deleted += count;
-                request
-                    .deleted_again
-                    .extend((count > 0).then_some([previous.root().clear.snapshot, row.id]));
+                deleted_again.extend((count > 0).then_some([previous.root().clear.snapshot, row.id]));
                 previous = next;
             }
             Err(fault) if fault.kind.is_transient() => return Err(fault),
@@ -220,15 +216,14 @@ async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<P
             "the next snapshot is partial; if it could not read some files, they count as deleted".to_owned()
         }),
     ];
-    let options = serde_json::to_string(&request).map_err(invalid)?;
+
     Ok(Prepared {
         agent: args.agent.clone().unwrap_or_else(|| source.agent.clone()),
-        spec: lost.common_dir().map(|dir| v1::SourceRestoreSpec {
-            snapshot: bytes_of(id.as_bytes()),
-            target: shown(dir.as_os_str().as_bytes()),
-            options,
-            in_place: true,
-            ..v1::SourceRestoreSpec::default()
+        source: source.clone(),
+        deletion: lost.common_dir().map(|dir| Deletion {
+            snapshots: [id, second.id],
+            deleted_again,
+            directory: shown(dir.as_os_str().as_bytes()),
         }),
         restore,
         notes: nearby.into_iter().chain(notes.into_iter().flatten()).collect(),
@@ -259,38 +254,20 @@ impl Prepared {
         conflicts: &mut Vec<Value>,
     ) -> Result<()> {
         outcome.notes.extend_from_slice(&self.notes);
-        let Some(spec) = &self.spec else {
+        let Some(deletion) = &self.deletion else {
             return Ok(());
         };
-        let (restore, agent, dir) = (&self.restore, &self.agent, shell::word(&spec.target));
-        let job = self
-            .run_job(
-                cluster,
-                v1::SourceRestoreSpec {
-                    dry_run: !commit,
-                    ..spec.clone()
-                },
-            )
-            .await?;
-        let found = |label: &str| -> Vec<String> {
-            let findings = job.findings.iter().filter(|finding| finding.what == label);
+        let restore = &self.restore;
+
+        let job = self.run_job(cluster, deletion, commit).await?;
+        let found = |code: Code| -> Vec<String> {
+            let findings = job.findings.iter().filter(|finding| finding.code() == code);
             findings.map(|finding| finding.why.clone()).collect()
         };
-        let counts = found(COUNTS_FINDING).pop();
+        let counts = found(Code::UndoCounts).pop();
         let Some([restored, same, kept]) =
             counts.and_then(|json| serde_json::from_str::<[u64; 3]>(&json).ok())
         else {
-            if job
-                .error
-                .as_ref()
-                .is_some_and(|error| error.contains(OLD_AGENT_ERROR))
-            {
-                let hint = format!(
-                    "upgrade it, or restore every missing file, including moved ones: {restore} --agent {agent} \
-                     --in-place --only-missing --strip-prefix {dir} --to {dir}"
-                );
-                return Err(unsupported(format!("agent {agent} does not support undo")).with_hint(hint));
-            }
             job::outcome(&job).map_err(|fault| match fault.kind {
                 ErrorKind::Denied => {
                     fault.with_hint(format!("to restore to this machine instead: {restore} --to DIR"))
@@ -299,11 +276,11 @@ impl Prepared {
             })?;
             return Err(internal(format!("job {} reported no result", job.id)));
         };
-        let paths = found(RECREATED_FINDING);
+        let paths = found(Code::UndoRecreated);
         let omitted = Some(kept.saturating_sub(paths.len() as u64)).filter(|count| *count > 0);
         let lines = paths.iter().map(|path| json!({"path": path}));
         conflicts.extend(lines.chain(omitted.map(|count| json!({"omitted": count}))));
-        outcome.notes.extend(found("note"));
+        outcome.notes.extend(found(Code::Note));
         if job.state == job_state::PARTIAL && !commit {
             outcome.notes.extend(job.error.clone());
         } else if let Err(mut fault) = job::outcome(&job) {
@@ -321,11 +298,11 @@ impl Prepared {
             ));
         }
         outcome.items.push(Item {
-            name: spec.target.clone(),
+            name: deletion.directory.clone(),
             restored,
             already_undone: same,
             conflicts: kept,
-            examples: found(RESTORED_FINDING)
+            examples: found(Code::UndoRestored)
                 .iter()
                 .map(|path| format!("restore {path}"))
                 .collect(),
@@ -338,8 +315,15 @@ impl Prepared {
         Ok(())
     }
 
-    async fn run_job(&self, cluster: &Cluster, spec: v1::SourceRestoreSpec) -> Result<JobRow> {
-        let id = submit(cluster, &self.agent, spec).await?;
+    async fn run_job(&self, cluster: &Cluster, deletion: &Deletion, commit: bool) -> Result<JobRow> {
+        let request = v1::RunUndoRequest {
+            request_id: request_id(),
+            source: Some(wire_source(&self.source)),
+            agent: self.agent.to_string(),
+            mode: if commit { "commit-files" } else { "preview-files" }.into(),
+            options: serde_json::json!(deletion).to_string(),
+        };
+        let id = job_id(&cluster.call(Control::run_undo, &request).await?.job)?;
         let signalled = async {
             while !self.cancel.load(Relaxed) {
                 tokio::time::sleep(CANCEL_POLL_INTERVAL).await;

@@ -83,16 +83,20 @@ pub(crate) fn edges(report: &Report) -> Vec<String> {
 
 /// Prints the counts, examples, edges and notes, except those that were already `shown`.
 pub(super) fn preview(report: &Report, shown: Option<&Report>, format: Format) -> Result<()> {
-    let (items, known) = (&report.outcome.items, shown.map(details).unwrap_or_default());
+    let items = &report.outcome.items;
     let counts = |report: &Report| Vec::from_iter(report.outcome.items.iter().map(output::Row::cells));
     let is_new = shown.is_none_or(|shown| counts(shown) != counts(report));
     if is_new && !items.is_empty() {
         output::report(&output::rows(items, format)?);
     }
-    for line in details(report)
-        .iter()
-        .filter(|line| is_new || (line.starts_with("note:") && !known.contains(line)))
-    {
+    let is_unseen = |note: &&String| shown.is_none_or(|shown| !shown.outcome.notes.contains(note));
+    let new_notes = report.outcome.notes.iter().filter(is_unseen);
+    let lines = if is_new {
+        details(report)
+    } else {
+        new_notes.map(|note| format!("note: {note}")).collect()
+    };
+    for line in &lines {
         output::report(&format!("{}\n", escape(line)));
     }
     Ok(())

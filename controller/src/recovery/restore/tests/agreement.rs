@@ -7,7 +7,8 @@ use crate::{
     selection::SnapshotFacts,
 };
 use holdfast_client::{address::At, latest, rows::SnapshotRow};
-use holdfast_policy::{Anomaly, selection::UNUSABLE_DATABASE};
+use holdfast_job::stored::UNUSABLE_DATABASE;
+use holdfast_policy::Anomaly;
 use holdfast_restore::latest::LatestRule;
 use proptest::{prelude::*, test_runner::RngSeed};
 

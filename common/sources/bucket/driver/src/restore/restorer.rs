@@ -222,6 +222,7 @@ impl BucketRestorer {
                 ("bytes", tally.bytes),
             ]
             .into(),
+            ..Report::default()
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Checks a bucket source: lists all its objects as a backup does, and starts to download a sample of them.
 
 use super::session::Session;
-use holdfast_core::{Result, count_of};
+use holdfast_core::{Code, Result, count_of};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_store::objects::ObjectError;
 
@@ -61,10 +61,13 @@ impl Affected {
     }
 
     fn finding(self, predicate: &str, fix: &str) -> Option<CheckFinding> {
-        Some(CheckFinding {
-            what: format!("{} {predicate}", count_of(self.count, "object")),
-            why: format!("for example {}", self.example?),
-            fix: fix.into(),
-        })
+        Some(
+            CheckFinding::about(
+                Code::Problem,
+                format!("{} {predicate}", count_of(self.count, "object")),
+                format!("for example {}", self.example?),
+            )
+            .with_fix(fix),
+        )
     }
 }

@@ -1,7 +1,7 @@
 //! Restores one or all databases of a logical PostgreSQL dump into a running server, the *target*.
 
 use super::{Dump, DumpRestorer, Options};
-use holdfast_core::{HasKind as _, count_of};
+use holdfast_core::{Code, HasKind as _, count_of};
 use holdfast_dump::{
     Client, Content, DumpError,
     database::{self, MANUAL_RESTORE, Restored},
@@ -18,8 +18,6 @@ use std::collections::BTreeSet;
 const NAME_LEN_MAX: usize = 63;
 /// Maximum number of items that a message lists.
 const LISTED_MAX: usize = 10;
-/// The start of the note about a database that was replaced.
-pub(super) const REPLACED_NOTE: &str = "the previous database";
 
 /// A database to restore.
 struct Step<'s> {
@@ -55,6 +53,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         ),
         notes,
         counts: [("databases", steps.len() as u64), ("roles", new_roles as u64)].into(),
+        ..Report::default()
     };
     if has_definitions && !dump.has_tablespaces(&client)? {
         report.notes.push(
@@ -135,8 +134,9 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         report
             .notes
             .extend(notes.iter().map(|note| format!("database {name:?}: {note}")));
-        report.notes.extend(replaced.map(|replaced| {
-            format!("{REPLACED_NOTE} {name:?} was renamed to {replaced}; drop it when it is no longer needed")
+        report.coded_notes.extend(replaced.map(|replaced| {
+            let text = format!("the previous database {name:?} was renamed to {replaced}; drop it when it is no longer needed");
+(Code::DatabaseRenamed, text)
         }));
     }
     Ok(report)

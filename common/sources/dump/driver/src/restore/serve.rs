@@ -1,6 +1,7 @@
 //! Loads a dump into a scratch server that keeps running, so that a drill can use it.
 
 use super::{Dump, DumpRestorer, databases};
+use holdfast_core::Code;
 use holdfast_driver_postgres::restore::{self as postgres, Network, ScratchServer};
 use holdfast_dump::{Content, DumpError};
 use holdfast_engine::driver::Loader;
@@ -47,8 +48,8 @@ pub(crate) fn loader(mut restorer: DumpRestorer, replay: Option<StreamReplay>) -
         (restorer.options.globals, restorer.options.replace) = (true, true);
         let mut report = databases::restore(&restorer, job, &dump)?;
         report
-            .notes
-            .retain(|note| !note.starts_with(databases::REPLACED_NOTE));
+            .coded_notes
+            .retain(|(code, _)| *code != Code::DatabaseRenamed);
         dump.describe_replay(&mut report);
         scratch.detach();
         Ok(report)

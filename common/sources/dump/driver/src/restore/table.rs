@@ -1,11 +1,12 @@
 //! Restores tables, or some of their rows, through a scratch server: the backup is loaded into a temporary PostgreSQL
 //! server, and the rows are copied from there to the target server.
 
-use super::{Dump, DumpRestorer, LogicalRestorer, Physical, millis};
-use holdfast_core::{count_of, exact_time};
+use super::{Dump, DumpRestorer, LogicalRestorer, Options, Physical, millis};
+use holdfast_core::{count_of, exact_time, fault, shell};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo};
 use holdfast_dump::{
     Client, Content, DumpError,
+    connection::DEFAULT_ROLE_AND_DATABASE,
     table::{self, Table},
 };
 use holdfast_job::event::split_database;
@@ -172,19 +173,45 @@ fn connect_target(
     major: u32,
 ) -> Result<(String, Client)> {
     let mut server = restorer.target()?.clone();
-    let source = restorer
-        .options
-        .database
-        .as_deref()
-        .or(only_database)
-        .or(server.database.as_deref());
-    let source = source
-        .ok_or(RestoreError::Invalid(
-            "--table requires --database, or a database in --into",
-        ))?
-        .to_owned();
-    server.database.get_or_insert_with(|| source.clone());
+    let (source, target) = databases(
+        &restorer.options,
+        only_database,
+        server.database.as_deref(),
+        restorer.is_section,
+    )?;
+    server.database = Some(target);
     Ok((source, restorer.connect(job, &server, major)?))
+}
+
+/// Returns the database that has the tables, and the one that receives them. `connected` is the database of the URL or the
+/// section.
+fn databases(
+    options: &Options,
+    only: Option<&str>,
+    connected: Option<&str>,
+    is_section: bool,
+) -> Result<(String, String)> {
+    let connected = connected.filter(|name| !is_section || *name != DEFAULT_ROLE_AND_DATABASE);
+    let source = (options.database.as_deref().or(only).or(connected)).ok_or(RestoreError::Invalid(
+        "--table requires --database, or a database in --into",
+    ))?;
+    let target = match (options.into_database.as_deref(), connected) {
+        (Some(target), _) => target,
+        // The user has not seen the section's database, and it may be either the destination or only the first connection.
+        (None, Some(other)) if is_section && other != source => {
+            let text = format!(
+                "nothing was restored, because the section connects to database {other:?}, but the table is from {source:?}"
+            );
+            let hint = format!(
+                "add --into-database {} or --into-database {}",
+                shell::word(other),
+                shell::word(source)
+            );
+            return Err(fault::invalid(text).with_hint(hint).into());
+        }
+        (None, connected) => connected.unwrap_or(source),
+    };
+    Ok((source.into(), target.into()))
 }
 
 fn local_names<'n>(names: &[&'n str], database: &str, target: &Client) -> Result<Vec<&'n str>> {

@@ -65,10 +65,8 @@ impl Host for DumpHost {
             )?)
         })
         .await?;
-        Ok(Vec::from_iter(advice.into_iter().map(|advice| Finding {
-            what: advice.subject,
-            why: advice.description,
-            fix: advice.remedy,
+        Ok(Vec::from_iter(advice.into_iter().map(|advice| {
+            Finding::problem(advice.subject, advice.description, advice.remedy)
         })))
     }
 }

@@ -248,6 +248,7 @@ impl Task {
         let dir = Workspace::create(&self.temporary_dir)?;
         let job = &mut job(snapshot, opener, dir.path().into(), Arc::clone(&self.cancel));
         let restorer = DumpRestorer {
+            is_section: false,
             options: restore::Options::default(),
             condition: None,
             into: None,

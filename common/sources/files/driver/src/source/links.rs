@@ -8,7 +8,7 @@ use holdfast_engine::{
     selection::{Selection, is_system_path},
     setup::{coverage::HostSources, discovery::resolved},
 };
-use holdfast_policy::selection::LINK_TARGET;
+use holdfast_job::stored::LINK_TARGET;
 use holdfast_proto::v1::{Problem, registration_service_client::RegistrationServiceClient};
 use holdfast_restore::shown;
 use std::{

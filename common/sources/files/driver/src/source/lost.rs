@@ -8,6 +8,7 @@ use holdfast_engine::{
     engine::{self, Outcome, Stats},
     sources::items::{Kept, size_of},
 };
+use holdfast_job::stored::LOST_FILES;
 use holdfast_policy::{lost_most, most_bytes_remain};
 use holdfast_proto::v1::{FileCount, Problem};
 use holdfast_repo::{EntryKind, RootTree};
@@ -74,7 +75,7 @@ pub(super) fn report(
                 format!("only {has}")
             };
             let reason = format!(
-                "it had {had} at the last backup and has {now} now; check that its disk is mounted",
+                "it had {had} at the last backup and has {now} {LOST_FILES}",
                 had = count_of(had, "file")
             );
             engine::record_problem(stats, &mut outcome.problems, tree.path.clone(), &reason);

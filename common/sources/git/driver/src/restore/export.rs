@@ -294,5 +294,6 @@ fn report(summary: String, notes: Vec<String>) -> Report {
         summary,
         notes,
         counts: [("repositories", 1)].into(),
+        ..Report::default()
     }
 }

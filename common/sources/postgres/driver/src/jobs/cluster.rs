@@ -14,7 +14,7 @@ use crate::{
     source::DEFAULT_PORT,
 };
 use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Result, SourceRef, count_of, fault, format_size,
+    Code, ErrorKind, Fault, HasKind as _, Result, SourceRef, count_of, fault, format_size,
     limits::LISTED_PROBLEMS_MAX, shell,
 };
 use holdfast_engine::{
@@ -105,10 +105,9 @@ pub async fn run(
             }
         }
     }
-    let notes = restored.notes.iter().map(|note| CheckFinding {
-        what: "cluster".into(),
-        why: shown(note.text.as_bytes()),
-        fix: shown(note.next.as_bytes()),
+    let notes = restored.notes.iter().map(|note| {
+        CheckFinding::about(note.code, "cluster", shown(note.text.as_bytes()))
+            .with_fix(shown(note.next.as_bytes()))
     });
     Ok(JobResult {
         snapshot: spec.snapshot.clone(),
@@ -233,11 +232,7 @@ fn private_socket(dir: &Path) -> Result<(String, CheckFinding)> {
             fault::invalid("to start a copy, choose a path with only letters, digits and /._-+:")
         })?;
     let options = format!("-c listen_addresses= -c port={DEFAULT_PORT} -c unix_socket_directories={dir}");
-    let note = CheckFinding {
-        what: "cluster".into(),
-why: "the restored server listens only on a socket in its data directory, and not on the original's address".into(),
-        fix: format!("connect as its owner on that host: psql -h {dir} -p {DEFAULT_PORT}"),
-    };
+    let note = CheckFinding::about(Code::Problem, "cluster", "the restored server listens only on a socket in its data directory, and not on the original's address").with_fix(format!("connect as its owner on that host: psql -h {dir} -p {DEFAULT_PORT}"));
     Ok((options, note))
 }
 
@@ -265,18 +260,19 @@ async fn start(
 
 /// Tells the operator what remains to be done after an instant restore.
 fn instant_note(restored: &PostgresReport) -> CheckFinding {
-    CheckFinding {
-        what: "cluster".into(),
-        why: format!(
+    CheckFinding::about(
+        Code::Problem,
+        "cluster",
+        format!(
             "{} will be fetched in the background; until then, the server depends on the backup, and needs \
              `holdfast-agent instant resume` after a reboot",
             format_size(restored.deferred_bytes)
         ),
-        fix: format!(
-            "on that host, run: holdfast-agent instant finish {}",
-            shell::quoted(&restored.plan.dir.to_string_lossy())
-        ),
-    }
+    )
+    .with_fix(format!(
+        "on that host, run: holdfast-agent instant finish {}",
+        shell::quoted(&restored.plan.dir.to_string_lossy())
+    ))
 }
 
 /// Describes the files that could not be restored, or else the blocks that were already corrupt in the backup.
@@ -339,13 +335,10 @@ mod tests {
 
     #[test]
     fn errors_include_a_hint() {
-        let error = Fault::from(
-            PostgresError::NotEmpty {
-                dir: "/srv/pg".into(),
-            }
-            .into(),
-        );
-        assert_eq!(error.kind(), ErrorKind::Conflict);
+        let error = Fault::from(PostgresError::NotEmpty {
+            dir: "/srv/pg".into(),
+        });
+        assert_eq!(error.kind, ErrorKind::Conflict);
         assert!(error.to_string().contains("--in-place"), "{error}");
         assert!(
             Fault::from(RestoreError::Interrupted)

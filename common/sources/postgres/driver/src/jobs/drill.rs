@@ -8,7 +8,7 @@ use crate::restore::{
     self as postgres, Backup, Network, SCRATCH_SUPERUSER, ScratchServer, Tablespace, describe_missing,
     scratch_settings,
 };
-use holdfast_core::{Result, SourceRef, fault};
+use holdfast_core::{Code, Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking, job_context::JobContext, restore_job::OpenSnapshot, sources,
     test_restore::scratch::Scratch,
@@ -48,7 +48,7 @@ pub async fn restore(
     let summary = recovered.map(|recovered| format!("PostgreSQL recovered to {}", recovered.lsn));
     result
         .findings
-        .extend(sources::findings("result", Vec::from_iter(summary)));
+        .extend(sources::findings(Code::Result, Vec::from_iter(summary)));
     if result.has_succeeded() {
         // The drill uses its own settings, so report separately whether the backed-up ones would have worked.
         let missing = postgres::missing_files(&opened.snapshot, backup).await;
@@ -59,11 +59,10 @@ pub async fn restore(
             .map(|test| test.notes.clone())
             .unwrap_or_default();
         notes.extend(override_notes(backup));
-        result.findings.extend(sources::findings(
-            CANNOT_START,
-            Vec::from_iter(missing_files_note),
-        ));
-        result.findings.extend(sources::findings("note", notes));
+        result
+            .findings
+            .extend(missing_files_note.map(|why| sources::finding(CANNOT_START, why, "")));
+        result.findings.extend(sources::findings(Code::Note, notes));
     }
     Ok(result)
 }

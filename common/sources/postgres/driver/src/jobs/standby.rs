@@ -13,7 +13,7 @@ use crate::{
         Request, Start, TargetAction, TargetTimeline, TimelineId, Until,
     },
 };
-use holdfast_core::{Fault, Result, SnapshotId, fault};
+use holdfast_core::{Code, Fault, Result, SnapshotId, fault};
 use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase, succeeded},
@@ -60,7 +60,7 @@ pub async fn build(
             return Err(fault::interrupted("the job was cancelled; the standby keeps running"));
         }
     }
-    result.findings = sources::findings("result", vec![summary]).collect();
+    result.findings = sources::findings(Code::Result, vec![summary]).collect();
     Ok(result)
 }
 

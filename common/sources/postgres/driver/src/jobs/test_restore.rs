@@ -16,7 +16,7 @@ use crate::restore::{
     Until, WalJournal as _, scratch_settings,
 };
 use collations::CollationMismatches;
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase},
@@ -405,7 +405,8 @@ fn record_recovery(started: &Started, restored: &PostgresReport, findings: &mut 
     if let Some(recovery_path) = &restored.way
         && let Some(missing) = &recovery_path.missing
     {
-        findings.add(
+        findings.add_coded(
+            Code::LaterWal,
             "WAL",
             format!("the archive is incomplete from this point: {missing}"),
             "check `holdfastctl describe journal`, and take a backup",

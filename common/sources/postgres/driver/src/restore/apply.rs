@@ -30,7 +30,7 @@ use super::{
     },
 };
 use crate::restore::error::PostgresError;
-use holdfast_core::UnixMillis;
+use holdfast_core::{Code, UnixMillis};
 use holdfast_fs::open_dir;
 use holdfast_postgres::{MadeTablespace, Segment, StandbyLimits, WalSurvey};
 use holdfast_restore::{
@@ -49,6 +49,7 @@ const SUMMARIZE_WAL_SINCE: u32 = 17;
 /// A notice for the operator about a restored cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
+    pub code: Code,
     /// The situation.
     pub text: String,
     /// The suggested next step.
@@ -359,7 +360,7 @@ impl ClusterRestore<'_> {
         let notes = user_files::set_aside(opener, self.snapshot, data_dir, self.owner)?;
         self.notes.extend(notes);
         if separate_wal_dir.is_none() && directory::is_link(locked_dir.dir()) {
-            self.notes.push(Note {
+            self.notes.push(Note { code: Code::Problem,
                 text: "pg_wal is now a plain directory: its link did not point to a directory that belongs to the \
                      cluster's owner and that this restore may write to".into(),
                 next: "stop the server, move pg_wal to its disk, and link it again".into(),

@@ -13,10 +13,10 @@ use super::{
     saved_config::{FILE_SETTINGS, LOCATION_SETTINGS, MAIN_CONF},
 };
 use crate::restore::error::PostgresError;
-use holdfast_core::{limits::PG_SETTINGS_MAX, shell};
+use holdfast_core::{Code, limits::PG_SETTINGS_MAX, shell};
 use holdfast_postgres::{
-    ConfigSyntax, FlatConfig, Isolation, Location, PRODUCTION_NOTE, PgError, Recovery, RecoveryMode,
-    ServerRole, SettingsFile, StandbyLimits, adjust_settings,
+    ConfigSyntax, FlatConfig, Isolation, Location, PgError, Recovery, RecoveryMode, ServerRole, SettingsFile,
+    StandbyLimits, adjust_settings,
 };
 use holdfast_restore::Result;
 use node::Configuration;
@@ -192,15 +192,19 @@ impl ConfigWriter<'_> {
         } else {
             "subscriptions and background workers"
         };
-        let text = format!("{PRODUCTION_NOTE}: its {running} run, and it can be streamed");
+
+        let text = format!(
+            "the restored server is configured for production: its {running} run, and it can be streamed"
+        );
         if stops_archiving {
-            self.note(
+            self.coded_note(Code::Production, 
                 format!("{text}, but it does not archive WAL, because it is not in the original's place"),
                 "protect it with `holdfast-agent protect`; to archive WAL instead, check archive_command, run ALTER \
                  SYSTEM SET archive_mode = on and restart it",
             );
         } else {
-            self.note(
+            self.coded_note(
+                Code::Production,
                 text,
                 "keep the original stopped, and take a backup of this server",
             );
@@ -270,7 +274,8 @@ impl ConfigWriter<'_> {
         self.node.main.clear();
         file.set("include", &main.to_string_lossy())
             .map_err(invalid_settings)?;
-        self.note(
+        self.coded_note(
+            Code::ManualStart,
             format!("the server uses the current {}", main.display()),
             "to see the configuration at the time of the backup, run: holdfastctl ls SOURCE@SNAPSHOT \
              /postgresql/backup",
@@ -328,7 +333,8 @@ impl ConfigWriter<'_> {
             }
             None => "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server".into(),
         };
-        self.note(
+        self.coded_note(
+            Code::ManualStart,
             format!(
                 "the original server's configuration is now in {}: postgresql.conf, pg_hba.conf and \
                  pg_ident.conf, with all included files",
@@ -374,7 +380,12 @@ impl ConfigWriter<'_> {
 
     /// Adds a note for the user. `next` is the action that they should take.
     fn note(&mut self, text: impl Into<String>, next: impl Into<String>) {
+        self.coded_note(Code::Problem, text, next);
+    }
+
+    fn coded_note(&mut self, code: Code, text: impl Into<String>, next: impl Into<String>) {
         self.notes.push(Note {
+            code,
             text: text.into(),
             next: next.into(),
         });

@@ -236,8 +236,7 @@ mod tests {
 
     /// Creates a watch from the golden control file of `holdfast_postgres`, whose cluster has checksums.
     fn watch() -> PageWatch {
-        let mut bytes =
-            include_bytes!("../../../../sources/postgres/tests/golden/pg_control-15.bin").to_vec();
+        let mut bytes = include_bytes!("../../../tests/golden/pg_control-15.bin").to_vec();
         bytes.resize(CONTROL_FILE_LEN, 0);
         let control = ControlFile::decode(&bytes).unwrap();
         assert!(control.data_checksums);

@@ -66,7 +66,7 @@ pub(super) async fn check(backup_request: &BackupContext, request: CheckRequest<
     let has_privileges = overview.has_privileges();
     let blockers = overview.backup_blockers().into_iter();
     let mut all_findings: Vec<Finding> = blockers
-        .map(|BackupBlocker { what, why, fix, .. }| Finding { what, why, fix })
+        .map(|BackupBlocker { what, why, fix, .. }| Finding::problem(what, why, fix))
         .collect();
     // Without these privileges, the server does not even reveal its data directory.
     if has_privileges {
@@ -83,12 +83,11 @@ pub(super) async fn check(backup_request: &BackupContext, request: CheckRequest<
         }
         all_findings.extend(findings(&collect_facts(&session, &server, files, request).await?));
         if server.is_standby && standby::segment_if_disconnected(&session).await?.is_some() {
-            all_findings.push(Finding {
-                what: "standby".into(),
-                why: standby::NOT_RECEIVING.into(),
-                fix: "check primary_conninfo and the standby's log, or back up another server of the cluster"
-                    .into(),
-            });
+            all_findings.push(Finding::problem(
+                "standby",
+                standby::NOT_RECEIVING,
+                "check primary_conninfo and the standby's log, or back up another server of the cluster",
+            ));
         }
         all_findings.extend(
             stream::check(

@@ -164,15 +164,8 @@ impl<H: Host> Hosts<H> {
                 Ok(state) => Err(state.describe(Some(&primary))),
                 Err(error) => Err(error.to_string()),
             };
-            let fix =
-                "make it a reachable standby of the primary, or remove it from the list of hosts".into();
-            for mut finding in result.unwrap_or_else(|why| {
-                vec![Finding {
-                    what: "server".into(),
-                    why,
-                    fix,
-                }]
-            }) {
+            let fix = "make it a reachable standby of the primary, or remove it from the list of hosts";
+            for mut finding in result.unwrap_or_else(|why| vec![Finding::problem("server", why, fix)]) {
                 finding.what = format!("{} at {}", finding.what, answer.host);
                 found.push(finding);
             }

@@ -25,7 +25,7 @@ pub async fn obstacles(section: &ClusterConfig, source: &SourceRef) -> Result<Ve
     let overview = ServerOverview::query(&session, &settings.files).await?;
     let blockers = overview.backup_blockers().into_iter();
     let mut found =
-        Vec::from_iter(blockers.map(|BackupBlocker { what, why, fix, .. }| Finding { what, why, fix }));
+        Vec::from_iter(blockers.map(|BackupBlocker { what, why, fix, .. }| Finding::problem(what, why, fix)));
     found.extend(stream_obstacles(session, &slot_name(source)).await?);
     match ReplicationConnection::connect(&settings, APPLICATION_NAME).await {
         Ok(mut connection) => connection.close().await,
@@ -111,9 +111,7 @@ async fn stream_obstacles(session: Session, slot: &str) -> Result<Vec<Finding>> 
         ),
     ];
     let present = cases.into_iter().filter(|(is_present, ..)| *is_present);
-    Ok(Vec::from_iter(present.map(|(_, what, why, fix)| Finding {
-        what: what.into(),
-        why: why.into(),
-        fix: fix.into(),
-    })))
+    Ok(Vec::from_iter(
+        present.map(|(_, what, why, fix)| Finding::problem(what, why, fix)),
+    ))
 }

@@ -5,7 +5,7 @@ use super::{
     BackupContext, Finding,
     session::{Session, column},
 };
-use holdfast_core::Result;
+use holdfast_core::{Code, Result};
 use holdfast_postgres::quote;
 use std::time::Duration;
 
@@ -65,16 +65,15 @@ pub(super) async fn check(request: &BackupContext) -> Option<Finding> {
                 databases.join(", "),
                 quote::identifier(request.settings.get_user()?),
             );
-            Finding {
-                what: format!("role {role}"),
-                why: format!("it may not connect to {databases}; {EFFECT}"),
-                fix: format!("GRANT CONNECT ON DATABASE {databases} TO {role};"),
-            }
+            Finding::problem(
+                format!("role {role}"),
+                format!("it may not connect to {databases}; {EFFECT}"),
+                format!("GRANT CONNECT ON DATABASE {databases} TO {role};"),
+            )
         }
         Obstacle::Other(reason) => Finding {
-            what: "note".into(),
-            why: format!("{EFFECT}: {reason}"),
-            fix: String::new(),
+            code: Some(Code::Note),
+            ..Finding::problem("note", format!("{EFFECT}: {reason}"), "")
         },
     })
 }

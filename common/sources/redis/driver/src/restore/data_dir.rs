@@ -11,7 +11,7 @@ use super::{
     settings::SourceSettings,
     trial,
 };
-use holdfast_core::{RequestId, format_size};
+use holdfast_core::{Code, RequestId, format_size};
 use holdfast_process::RunAs;
 use holdfast_redis::{
     RedisError, aof, cluster,
@@ -146,9 +146,11 @@ impl<'r> DirectoryRestore<'r> {
     pub fn preview(&self, job: &RestoreJob<'_>) -> Result<Report> {
         let mut report = self.report(job, "would restore");
         if let (Some(arguments), Some(program)) = (&self.start_arguments, &self.program) {
-            report
-                .notes
-                .extend(trial::try_start(job, self.backup, program, arguments)?);
+            for warning in trial::try_start(job, self.backup, program, arguments)? {
+                report
+                    .coded_notes
+                    .push((Code::TrialWarning, format!("in a trial start, {warning}")));
+            }
         }
         Ok(report)
     }
@@ -185,6 +187,7 @@ impl<'r> DirectoryRestore<'r> {
             .into_iter()
             .chain(counted.map(|counted| ("keys_expired", counted.expired)))
             .collect(),
+            ..Report::default()
         }
     }
 
@@ -238,14 +241,15 @@ impl<'r> DirectoryRestore<'r> {
         } else if self.is_cluster {
             report.notes.push(format!("start each shard with `redis-server --dir {} --cluster-enabled yes{databases}`, then join them with CLUSTER MEET", dir.display()));
         } else if std::env::var_os(holdfast_restore::CONTAINER_VARIABLE).is_some() {
-            report
-                .notes
-                .push("no server was started; start its container".into());
+            report.coded_notes.push((
+                Code::ManualStart,
+                "no server was started; start its container".into(),
+            ));
         } else {
-            report.notes.push(format!(
+            report.coded_notes.push((Code::ManualStart, format!(
                 "no server was started; start its service, or run as its owner: redis-server --dir {}{databases}",
                 dir.display()
-            ));
+            )));
         }
         Ok(report)
     }

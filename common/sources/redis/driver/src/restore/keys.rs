@@ -154,6 +154,7 @@ pub(super) fn restore(
             ("keys_evicted", evicted),
         ]
         .into(),
+        ..Report::default()
     })
 }
 

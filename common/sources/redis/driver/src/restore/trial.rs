@@ -7,11 +7,7 @@ use super::{
 };
 use holdfast_redis::{RedisError, isolation};
 use holdfast_restore::{
-    RestoreError, Result,
-    endpoint::Endpoint,
-    error::io_error,
-    owned_dir::Dir,
-    restorer::{RestoreJob, TRIAL_WARNING},
+    RestoreError, Result, endpoint::Endpoint, error::io_error, owned_dir::Dir, restorer::RestoreJob,
 };
 use std::{collections::BTreeMap, fs::File};
 
@@ -27,7 +23,7 @@ pub(super) fn try_start(
     check_ports(&mut outside)?;
     let Ok(parent) = tempfile::TempDir::with_prefix("holdfast-trial-") else {
         return Ok(vec![format!(
-            "{TRIAL_WARNING}the server was not run, because no temporary directory is writable; set TMPDIR"
+            "the server was not run, because no temporary directory is writable; set TMPDIR"
         )]);
     };
     let parent_dir = Dir {
@@ -45,13 +41,13 @@ pub(super) fn try_start(
     let mut warnings = Vec::new();
     if !loaded.is_superset(&shard.modules) {
         warnings.push(format!(
-            "{TRIAL_WARNING}the server lacked modules of the source ({}), so it may be unable to load the data",
+            "the server lacked modules of the source ({}), so it may be unable to load the data",
             list(shard.modules.difference(&loaded))
         ));
     }
     if !outside.is_empty() {
         warnings.push(format!(
-            "{TRIAL_WARNING}the options that reach outside the directory were not tried: {}",
+            "the options that reach outside the directory were not tried: {}",
             list(outside.keys())
         ));
     }

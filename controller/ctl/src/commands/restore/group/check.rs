@@ -3,14 +3,14 @@
 use super::member::{Member, replays_to_time};
 use crate::{
     address::Address,
-    cli::{RestoreArgs, RestoreLayout},
+    cli::RestoreArgs,
     cluster::{Cluster, Control, bytes_of},
     commands::{
         backup::job,
         restore::{Method, by_kind, plan, report, request},
     },
 };
-use holdfast_client::restore::{Work, prepare_without_keys, with_spool_hint};
+use holdfast_client::restore::{RestoreLayout, Work, prepare_without_keys, with_spool_hint};
 use holdfast_core::{
     ErrorKind, Fault, JobId, Name, Result, UnixMillis, VaultId,
     fault::{conflict, denied, not_found},
@@ -34,7 +34,11 @@ pub(super) async fn check(
     // An agent has no dry run for a PostgreSQL cluster. That restore is planned, but not submitted.
     args.files.dry_run = content != Content::Postgres || args.agent.is_none();
     let request = request::from_args(address.clone(), args);
-    if let Some((_, restore)) = prepare_without_keys(cluster, &request).await? {
+    if let Some(holdfast_client::restore::Prepared {
+        work: Work::Agent(restore),
+        ..
+    }) = prepare_without_keys(cluster, &request).await?
+    {
         require_dry_run(args)?;
         wait_for(cluster, restore.submit(cluster).await?).await?;
         return Ok(member.period.earliest);

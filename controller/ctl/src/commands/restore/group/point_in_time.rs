@@ -252,8 +252,7 @@ impl Planner<'_> {
             replays_to_time(&planned).then(|| Member::of_replay(source, base, self.at, reason))
         });
         // Without a replay, the snapshot that the plan announces may not be the one that is restored.
-        let announces_snapshot =
-            |notice: &Notice| matches!(notice, Notice::Note(text) if text.starts_with("using "));
+        let announces_snapshot = |notice: &Notice| matches!(notice, Notice::Choice(_));
         for notice in scoped.notices.recorded() {
             if matches!(replay, Ok(Some(_))) || !announces_snapshot(&notice) {
                 self.cluster.notices.once(notice);

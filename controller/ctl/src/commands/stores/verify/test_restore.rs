@@ -6,7 +6,7 @@ use crate::{
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
     output::{self, Format, count_of},
-    rows::{CheckFinding, JobRow},
+    rows::{Finding, JobRow},
 };
 use holdfast_client::{
     latest::Purpose,
@@ -79,7 +79,7 @@ fn text(job: &JobRow) -> String {
     let snapshot = job.snapshot.map_or_else(String::new, |id| format!("@{id}"));
     let mut text = format!("test restore of {}{snapshot}: {}\n", job.source, report.verdict);
     text.push_str(&report.text());
-    for CheckFinding { what, why, fix } in &job.findings {
+    for Finding { what, why, fix, .. } in &job.findings {
         text.push_str(&format!("FOUND {what}: {why}\n"));
         if !fix.is_empty() {
             text.push_str(&format!("    {}\n", fix.replace('\n', "\n    ")));

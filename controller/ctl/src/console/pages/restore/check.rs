@@ -39,7 +39,7 @@ pub(super) struct Check {
 
 /// Checks a task that runs on an agent. `address` must name its snapshot.
 pub(super) async fn run(cluster: &Cluster, task: &Task, fields: &Fields, address: &Address) -> Check {
-    let is_postgres = matches!(task, Task::Files(prepared, _) if prepared.plan.is_postgres);
+    let is_postgres = matches!(task, Task::Files(prepared, _) if prepared.is_postgres);
     let job = match submit(cluster, task, fields, address).await {
         Ok(job) => job,
         Err(fault) => {
@@ -81,8 +81,8 @@ async fn submit(cluster: &Cluster, task: &Task, fields: &Fields, address: &Addre
             return by_kind::submit(cluster, agent, spec).await;
         }
         // An agent has no dry run for PostgreSQL, but allows the same targets for the backup's files.
-        Task::Files(prepared, _) if prepared.plan.is_postgres => {
-            let selector = format!("{}@{}", address.source, prepared.plan.snapshot);
+        Task::Files(prepared, _) if prepared.is_postgres => {
+            let selector = format!("{}@{}", address.source, prepared.resolved.snapshot);
             let mut command = CommandLine::new("restore", &[&selector]);
             command.option("agent", &fields.agent);
             command.option("to", &fields.to);
@@ -129,6 +129,7 @@ async fn wait(cluster: &Cluster, job: JobId) -> Result<JobRow> {
 /// For PostgreSQL, only the permission for the target applies to the real restore.
 fn verdict(row: JobRow, is_postgres: bool) -> Value {
     let reason = row.error.clone().unwrap_or_default();
+    let config_option = restore::original::config_option(&row.findings).unwrap_or_default();
     let description = describe_job(row);
     match description.outcome.map_err(|fault| fault.kind) {
         Ok(()) if is_postgres => context! { state => "passed" },
@@ -138,7 +139,6 @@ fn verdict(row: JobRow, is_postgres: bool) -> Value {
             messages => Serde(description.messages),
         },
         Err(ErrorKind::Denied) => {
-            let config_option = restore::original::config_option(&reason);
             context! { state => "failed", is_denied => true, reason, config_option }
         }
         Err(ErrorKind::Unsupported | ErrorKind::Interrupted) => unknown(&reason),

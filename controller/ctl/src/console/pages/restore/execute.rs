@@ -15,11 +15,10 @@ use crate::{
 };
 use holdfast_client::restore::{LocalRestore, Work, with_spool_hint};
 use holdfast_core::{
-    ErrorKind, Fault, JobId, Result,
+    Code, ErrorKind, Fault, JobId, Result,
     fault::{conflict, unavailable},
     message,
 };
-use holdfast_policy::RecoveryPoint;
 use holdfast_proto::{job_state, v1};
 use holdfast_restore::{
     RestoreOptions,
@@ -269,7 +268,7 @@ async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
 pub(super) fn describe_job(mut row: JobRow) -> Description {
     // This finding is a bare time for recovery plans. The result already reports where the replay ended.
     row.findings
-        .retain(|finding| finding.what != RecoveryPoint::FINDING);
+        .retain(|finding| finding.code() != Code::RecoveryPoint);
     Description::of_job(&row)
 }
 

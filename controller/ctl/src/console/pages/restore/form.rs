@@ -7,14 +7,14 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    commands::{get::agents, logs::is_log_source, restore::this_host},
+    commands::{get::agents, logs::is_log_source},
     console::view::{
         events,
         kind::{log_traits, rules, traits},
     },
     rows::SourceRow,
 };
-use holdfast_client::{data::Opener, location::Origin};
+use holdfast_client::{data::Opener, location::Origin, restore::this_host};
 use holdfast_core::{ErrorKind, Result, SourceRef};
 use holdfast_driver_postgres::restore::Backup;
 use holdfast_kind::restore::Restore;

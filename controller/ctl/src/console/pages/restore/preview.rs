@@ -18,7 +18,6 @@ use crate::{
             self, Method, Planned,
             by_kind::KindRestore,
             description::{Description, preview_messages},
-            this_host,
         },
     },
     console::view::{
@@ -28,7 +27,7 @@ use crate::{
 };
 use holdfast_client::{
     Notices,
-    restore::{LocalRestore, Prepared, Work, recovery_spec, refuse_rollback, with_spool_hint},
+    restore::{LocalRestore, Prepared, Work, recovery_spec, refuse_rollback, this_host, with_spool_hint},
 };
 use holdfast_core::{Fault, JobId, Result};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, find_recovery_path};
@@ -159,7 +158,7 @@ async fn check_snapshot(
         method,
     } = planned;
     let root = snapshot.root();
-    if root.clear.partial && !matches!(&method, Method::Files(prepared) if prepared.plan.is_postgres) {
+    if root.clear.partial && !matches!(&method, Method::Files(prepared) if prepared.is_postgres) {
         notices.warn("this snapshot is partial: some data could not be read during the backup".into());
     }
     let (task, values) = match method {
@@ -229,7 +228,7 @@ async fn check_files(
     args: &RestoreArgs,
     notices: &Notices,
 ) -> Result<(Task, Value)> {
-    let (plan, files) = (&prepared.plan, &args.files);
+    let (plan, files) = (&prepared.resolved, &args.files);
     // A local restore is checked with a dry run. For a restore on an agent, the archived WAL is checked here.
     let checked = match &prepared.work {
         Work::Local(restore) => dry_run(restore).await,
@@ -246,12 +245,16 @@ async fn check_files(
             this_host()
         ));
     }
-    if files.in_place && plan.is_postgres {
+    if files.in_place && prepared.is_postgres {
         notices.warn("an existing cluster in the target directory will be replaced".into());
-    } else if files.in_place && plan.agent.is_some() && !files.only_missing && !files.dry_run {
+    } else if files.in_place
+        && matches!(prepared.work, Work::Agent(_))
+        && !files.only_missing
+        && !files.dry_run
+    {
         notices.warn("existing files on the agent's host will be replaced".into());
     }
-    let kind = if plan.is_postgres { "postgres" } else { "files" };
+    let kind = if prepared.is_postgres { "postgres" } else { "files" };
     Ok((
         Task::Files(prepared, changes.map(Box::new)),
         context! { kind, traits => traits(rules(kind)), ..values },

@@ -5,7 +5,7 @@ use crate::{
     config::StandbyConfig,
     restore::{self as postgres, DataDir, Network},
 };
-use holdfast_core::{ErrorKind, Fault, Result, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase},
@@ -146,7 +146,7 @@ fn report(section: &StandbyConfig, before: &Replica, after: Replica, obstacles: 
     };
     JobResult {
         state: "succeeded".into(),
-        findings: sources::findings("result", vec![summary])
+        findings: sources::findings(Code::Result, vec![summary])
             .chain(obstacles.reasons)
             .chain(obstacles.archive_warning)
             .collect(),

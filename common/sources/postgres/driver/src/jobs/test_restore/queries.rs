@@ -7,9 +7,8 @@ use crate::{
     restore::scratch_settings,
     source::{Session, column},
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, count_of, fault};
+use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, count_of, fault};
 use holdfast_engine::test_restore::findings::Findings;
-use holdfast_net::job_records::CheckFinding;
 use holdfast_proto::v1::TableRows;
 use std::{
     path::Path,
@@ -193,7 +192,7 @@ impl Server<'_> {
                 Ok(found) => {
                     for (object, table) in found {
                         let (what, reason, fix) = describe_invalid(name, database, &object, &table);
-                        findings.add(what, reason, fix);
+                        findings.add_coded(Code::Schema, what, reason, fix);
                     }
                 }
                 Err(error) => record_failure(error, database, findings, &mut incomplete_reason)?,
@@ -325,19 +324,13 @@ fn describe_invalid(name: &str, database: &str, object: &str, table: &str) -> (S
     if name == "indexes" {
         return (
             format!("index {object} ({database})"),
-            format!(
-                "{}, so queries on {table} do not use it",
-                CheckFinding::INVALID_INDEX
-            ),
+            format!("it is not valid, so queries on {table} do not use it"),
             format!("in the cluster: REINDEX INDEX CONCURRENTLY {object};"),
         );
     }
     (
         format!("constraint {object} of {table} ({database})"),
-        format!(
-            "{}: older rows may violate it",
-            CheckFinding::UNVALIDATED_CONSTRAINT
-        ),
+        "it was never validated: older rows may violate it".into(),
         match table.strip_prefix("domain ") {
             Some(domain) => {
                 format!("in the cluster: ALTER DOMAIN {domain} VALIDATE CONSTRAINT \"{object}\";")

@@ -121,6 +121,7 @@ pub fn not_tested(error: RestoreError) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_engine::test_restore::verdict::completed;
 
     #[test]
     fn data_unreadable_on_this_host_gets_no_verdict() {

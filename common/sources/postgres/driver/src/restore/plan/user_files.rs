@@ -7,6 +7,7 @@ use crate::restore::{
     files::{self, Owner, failed, make_dir},
     wal::directory,
 };
+use holdfast_core::Code;
 use holdfast_fs::open_dir;
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_restore::{BlobOpener, Result, Snapshot, files::is_mount, join_path, shown};
@@ -76,6 +77,7 @@ pub(crate) fn set_aside(
         moved.push(format!("and {more} more"));
     }
     Ok((!moved.is_empty()).then(|| Note {
+        code: Code::Problem,
         text: format!(
             "logs, settings and other files that differ from the backup are kept in {}: {}",
             path.join(name).display(),

@@ -11,7 +11,7 @@ use super::{
 use crate::restore::{
     Manifest, Note, Plan, RecoverTo, RecoveryPath, Request, WAL, error::PostgresError, files,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{Code, UnixMillis};
 use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentSize, WalSurvey};
 use holdfast_restore::{BlobOpener, Result, Snapshot};
 use std::{
@@ -144,6 +144,7 @@ pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Opti
         _ => return Err(error),
     };
     Ok(Some(Note {
+        code: Code::Problem,
         text: error.to_string(),
         next: next.into(),
     }))

@@ -17,7 +17,7 @@ use super::{
     timelines,
 };
 use crate::restore::{Backup, Note, error::PostgresError, server::Until};
-use holdfast_core::UnixMillis;
+use holdfast_core::{Code, UnixMillis};
 use holdfast_postgres::{
     Archive, BackupRange, LastPart, Lsn, NeededRange, Recovery, RecoveryMode, RecoveryTarget, Segment,
     SegmentRun, StandbyLimits, Switch, TargetAction, TargetTimeline, TimelineHistory, TimelineId, WalFile,
@@ -231,6 +231,7 @@ pub(crate) fn find(
     }
     if recover_to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
         notes.push(Note {
+            code: Code::Problem,
             text: format!("the standby stays on timeline {}", plan.timeline),
             next: "after a failover, set its recovery_target_timeline to the new primary's timeline".into(),
         });
@@ -339,6 +340,7 @@ fn end_without_target(path: &mut RecoveryPath, backup: &Backup) {
 /// The note for a time target that no later transaction follows.
 fn open_end_note(last: Option<jiff::Timestamp>) -> Note {
     Note {
+        code: Code::Problem,
         text: format!(
             "{}; the server recovers all archived WAL",
             PostgresError::NothingLater { last }

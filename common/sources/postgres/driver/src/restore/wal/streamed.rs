@@ -3,7 +3,7 @@
 
 use super::available_wal::AvailableWal;
 use crate::restore::{Note, RecoverTo, WalJournal as _, error::PostgresError};
-use holdfast_core::UnixMillis;
+use holdfast_core::{Code, UnixMillis};
 use holdfast_postgres::{
     LastPart, Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentRun, SegmentSize, WalFile, WalPlan,
 };
@@ -95,7 +95,7 @@ pub(super) fn failover_note(
                 (target..ended_at.saturating_add(FAILOVER_MAX_MS)).contains(&file.kept_at)
             })
     })?;
-    (target > ended_at).then(|| Note {
+    (target > ended_at).then(|| Note { code: Code::Problem,
         text: format!(
             "the target time is within a failover, so this recovery ends with the last stored commit of timeline {}",
             plan.timeline
@@ -107,7 +107,7 @@ pub(super) fn failover_note(
 /// A warning if the newest streamed WAL may be missing.
 pub(super) fn tail_note(recover_to: &RecoverTo) -> Option<Note> {
     let is_affected = recover_to.recovery.target != RecoveryTarget::Immediate;
-    Some(Note {
+    Some(Note { code: Code::Problem,
         text: recover_to.journal.streams().tail_warning().filter(|_| is_affected)?,
         next: "if commits are missing, recover from another controller's store: holdfastctl recover --from STORE".into(),
     })

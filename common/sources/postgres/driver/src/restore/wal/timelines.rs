@@ -3,7 +3,7 @@
 
 use super::{available_wal::AvailableWal, source::WalSource};
 use crate::restore::{Backup, Note, RecoverTo, error::PostgresError};
-use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, exact_time};
+use holdfast_core::{Code, ErrorKind, HasKind as _, UnixMillis, exact_time};
 use holdfast_postgres::{
     Commit, KnownTimeline, Lsn, RecoveryTarget, RivalTimelines, Segment, TargetTimeline, TimelineActivity,
     TimelineHistory, TimelineId, WalFile, WalSurvey, live_timeline,
@@ -79,7 +79,7 @@ pub(super) fn choose(
         Ok(None) => Ok((manifest.timeline, Vec::new())),
         Ok(Some(live)) => {
             let id = live.history.timeline();
-            let notes = live.passed_over.iter().map(|other| Note {
+            let notes = live.passed_over.iter().map(|other| Note { code: Code::Problem,
                 text: format!(
                     "this recovery follows timeline {id}, so it omits the commits that only timeline {other} has{}",
                     commits.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", exact_time(last.at)))

@@ -148,11 +148,7 @@ pub(crate) async fn streaming_finding(request: &BackupContext) -> Result<Option<
     let row = session
         .last_row("query the server's role", "SELECT pg_is_in_recovery()")
         .await?;
-    Ok(column::<bool>(&row, 0)?.then(|| Finding {
-        what: "streaming".into(),
-        why: "the server is a standby, and only a primary is streamed".into(),
-        fix: "set `connection` in agent.toml to the primary, or to an address that follows a failover, or list all hosts".into(),
-    }))
+    Ok(column::<bool>(&row, 0)?.then(|| Finding::problem("streaming", "the server is a standby, and only a primary is streamed", "set `connection` in agent.toml to the primary, or to an address that follows a failover, or list all hosts")))
 }
 
 #[cfg(test)]
@@ -217,7 +213,7 @@ mod tests {
             let mut control = control();
             change(&mut control);
             let error = backup_end_lsn(&control, TimelineId::FIRST, START).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Conflict);
+            assert_eq!(error.kind, ErrorKind::Conflict);
             assert!(error.to_string().contains(expected), "{error}");
         }
     }

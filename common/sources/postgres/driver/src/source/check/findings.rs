@@ -111,11 +111,7 @@ struct FindingList(Vec<Finding>);
 
 impl FindingList {
     fn add(&mut self, what: &str, why: impl Into<String>, fix: impl Into<String>) {
-        self.0.push(Finding {
-            what: what.to_owned(),
-            why: why.into(),
-            fix: fix.into(),
-        });
+        self.0.push(Finding::problem(what, why, fix));
     }
 }
 

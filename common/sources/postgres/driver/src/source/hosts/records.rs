@@ -42,19 +42,19 @@ impl Records {
         let servers = self
             .load::<Vec<String>>(ABANDONED)
             .filter(|servers| !servers.is_empty())?;
-        Some(Finding {
-            what: format!("slot {}", self.slot),
-            why: format!(
+        Some(Finding::problem(
+            format!("slot {}", self.slot),
+            format!(
                 "it may still retain WAL on a former primary that the agent cannot reach (last seen at {})",
                 servers.join(" and ")
             ),
-            fix: format!(
+            format!(
                 "run this on each standby:\nSELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
                  WHERE slot_name = '{}' AND pg_is_in_recovery();\nthen end this report on the agent's host:\nrm {}",
                 self.slot,
                 shell::word(&self.path(ABANDONED)?.to_string_lossy())
             ),
-        })
+        ))
     }
 
     pub(super) fn primary(&self) -> Option<HostState> {

@@ -131,7 +131,7 @@ pub(super) fn leftover_findings(view: &ServerView, slot: &str) -> Vec<Finding> {
 
 /// Formats a finding as one line.
 pub(crate) fn format_finding(finding: &Finding) -> String {
-    let Finding { what, why, fix } = finding;
+    let Finding { what, why, fix, .. } = finding;
     format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
 }
 
@@ -227,11 +227,7 @@ pub(super) fn alter_system(name: &str, value: &str) -> String {
 }
 
 pub(super) fn finding(what: &str, why: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding {
-        what: what.to_owned(),
-        why: why.into(),
-        fix: fix.into(),
-    }
+    Finding::problem(what, why, fix)
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ fn files_round_trip_in_order_across_a_restart() {
             assert_eq!(before[..], after[..before.len()]);
         }
         spool.remove(name, spool_entry.generation).unwrap();
-        assert_eq!(spool.copy_out(name, 0).unwrap_err().kind(), ErrorKind::NotFound);
+        assert_eq!(spool.copy_out(name, 0).unwrap_err().kind, ErrorKind::NotFound);
     }
     assert!(spool.is_empty());
     assert_eq!(spool.usage().bytes, 0);
@@ -149,7 +149,7 @@ fn spool_stays_within_its_limit() {
         }
         assert!(spool.usage().bytes <= 3 << 20);
     };
-    assert_eq!((kept, refused.kind()), (2, ErrorKind::NoSpace));
+    assert_eq!((kept, refused.kind), (2, ErrorKind::NoSpace));
     assert!(spool.could_fit(1 << 20) && !spool.could_fit(3 << 20));
     // Set-aside files also count towards the limit.
     let (name, entry) = spool.next_batch(1, 0).pop().unwrap();
@@ -159,7 +159,7 @@ fn spool_stays_within_its_limit() {
     assert!(!spool.is_empty() && !spool.is_drained());
     let third = fixture.file(NEXT_TIMELINE, 1 << 20, 9);
     assert_eq!(
-        spool.put(&fixture.sealing, &third, SYSTEM_ID).unwrap_err().kind(),
+        spool.put(&fixture.sealing, &third, SYSTEM_ID).unwrap_err().kind,
         ErrorKind::NoSpace
     );
     // An operator removes the set-aside file.
@@ -207,7 +207,7 @@ fn corruption_is_always_detected() {
             spooled.sealed()?;
             (0..spooled.pack_count()).try_for_each(|pack| spooled.pack(pack).map(|_| ()))
         });
-        assert_eq!(sent.unwrap_err().kind(), ErrorKind::Corrupt, "byte {at}");
+        assert_eq!(sent.unwrap_err().kind, ErrorKind::Corrupt, "byte {at}");
         if let Ok(bytes) = read_back(&spool, SEGMENT_1) {
             assert!(bytes == fixture.original(SEGMENT_1), "byte {at}");
         }
@@ -215,7 +215,7 @@ fn corruption_is_always_detected() {
     for cut in [0, 1, len / 2, len - 1] {
         fs::write(&path, &good[..cut]).unwrap();
         assert_eq!(
-            spool.read(SEGMENT_1).err().map(|e| e.kind()),
+            spool.read(SEGMENT_1).err().map(|e| e.kind),
             Some(ErrorKind::Corrupt),
             "{cut}"
         );
@@ -228,7 +228,7 @@ fn corruption_is_always_detected() {
     fs::write(&path, &good).unwrap();
     fs::copy(&path, spool.dir().join(SEGMENT_2)).unwrap();
     assert_eq!(
-        spool.read(SEGMENT_2).err().map(|e| e.kind()),
+        spool.read(SEGMENT_2).err().map(|e| e.kind),
         Some(ErrorKind::Corrupt)
     );
 }
@@ -296,7 +296,7 @@ fn batch_respects_the_limit_and_the_stop_request() {
         &|| false,
     );
     assert!(spool.usage().bytes <= 5 << 20);
-    assert_eq!(failed.unwrap().kind(), ErrorKind::NoSpace);
+    assert_eq!(failed.unwrap().kind, ErrorKind::NoSpace);
     assert!((2..=4).contains(&added), "{added}");
     assert_eq!((spool.usage().files, unfinished_count(&spool)), (added as u64, 0));
 
@@ -325,7 +325,7 @@ fn failed_sync_disables_the_spool() {
         SYSTEM_ID,
         &|| false,
     );
-    assert_eq!((added, refused.unwrap().kind()), (0, ErrorKind::NoSpace));
+    assert_eq!((added, refused.unwrap().kind), (0, ErrorKind::NoSpace));
     assert_eq!((spool.usage().files, unfinished_count(&spool)), (0, 0));
     assert!(!spool.could_fit(1));
 }
@@ -363,10 +363,7 @@ fn deleted_file_is_set_aside_and_not_reported_as_absent() {
     spool.set_aside(SEGMENT_1, entry.generation).unwrap();
     assert_eq!((spool.usage().files, spool.usage().aside), (1, 1));
     assert!(!spool.is_empty());
-    assert_eq!(
-        spool.check_aside(SEGMENT_1).unwrap_err().kind(),
-        ErrorKind::Corrupt
-    );
+    assert_eq!(spool.check_aside(SEGMENT_1).unwrap_err().kind, ErrorKind::Corrupt);
     // Other files are not affected, even if their name starts with this one.
     for other in [SEGMENT_2, &format!("{SEGMENT_1}.partial"), "00000002.history"] {
         spool.check_aside(other).unwrap();

@@ -1,0 +1,98 @@
+//! Where a restore writes, and which state it restores. Both are resolved before anything is written.
+
+use crate::wal::Lsn;
+use holdfast_core::{UnixMillis, escape, exact_time};
+use serde::{Serialize, Serializer};
+use std::fmt;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Destination {
+    Directory {
+        path: String,
+    },
+    /// A running server, by its address or by its section in `agent.toml`.
+    Server {
+        name: String,
+        database: Option<String>,
+    },
+    /// The standard input of a command.
+    Command,
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory { path } => write!(f, "directory {}", escape(path)),
+            Self::Server { name, database: None } => write!(f, "server {}", escape(name)),
+            Self::Server {
+                name,
+                database: Some(database),
+            } => {
+                write!(f, "database {} on server {}", escape(database), escape(name))
+            }
+            Self::Command => f.write_str("the command of --into-command"),
+        }
+    }
+}
+
+/// The state that a restore produces.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Point {
+    /// The snapshot alone, which finished at this time.
+    Snapshot {
+        time: Time,
+    },
+    Time {
+        time: Time,
+    },
+    /// All stored changes. The last of them arrived at this time.
+    Latest {
+        time: Option<Time>,
+    },
+    Lsn {
+        lsn: Lsn,
+    },
+    Transaction {
+        id: u64,
+    },
+    RestorePoint {
+        name: String,
+    },
+    /// Just before an event in a stream.
+    BeforeEvent,
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Snapshot { time } => write!(f, "{time}, the end of the snapshot"),
+            Self::Time { time } => write!(f, "{time}"),
+            Self::Latest { time: None } => f.write_str("latest; all stored changes are replayed"),
+            Self::Latest { time: Some(time) } => {
+                write!(f, "latest; all changes stored until {time} are replayed")
+            }
+            Self::Lsn { lsn } => write!(f, "WAL position {lsn}"),
+            Self::Transaction { id } => write!(f, "transaction {id}"),
+            Self::RestorePoint { name } => write!(f, "restore point {}", escape(name)),
+            Self::BeforeEvent => f.write_str("just before the event"),
+        }
+    }
+}
+
+/// A time that is printed and serialised in RFC 3339.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Time(pub UnixMillis);
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&exact_time(self.0))
+    }
+}
+
+impl Serialize for Time {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
