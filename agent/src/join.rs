@@ -149,11 +149,11 @@ async fn send_join_request(
                 "create another token: holdfastctl token create {} --replace",
                 request.name
             );
-            return Err(Fault::new(fault.kind, text).with_hint(hint).into());
+            return Err(Fault::new(fault.kind, text).with_hint(hint));
         }
         has_lost_connection |= fault.origin != Origin::Controller;
         if !backoff.retry_after(&fault).await {
-            return Err(fault.into());
+            return Err(fault);
         }
     }
 }

@@ -67,7 +67,7 @@ pub(super) async fn run(
         let process = Process::start_logged(&invocation, open_log(&log)?, &cancel)?;
         process.wait().map_err(|error| {
             let message = format!("{error}; its output is in {} on that host{hint}", log.display());
-            fault::external(error.kind, message).into()
+            fault::external(error.kind, message)
         })
     })
     .await?;

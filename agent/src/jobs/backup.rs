@@ -112,9 +112,10 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         }
         // A post-hook that cannot be started has already failed the backup with this message.
         (Err(error), Err(post)) if error.to_string() == post.to_string() => Err(error),
-        (Err(error), Err(post)) => {
-            Err(fault::external(error.kind, format!("{error}; in addition, {post}")).into())
-        }
+        (Err(error), Err(post)) => Err(fault::external(
+            error.kind,
+            format!("{error}; in addition, {post}"),
+        )),
     }
 }
 
@@ -234,7 +235,7 @@ async fn open_session(
         context.outage.record(fault.kind.is_transient());
         let can_retry = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
         if !can_retry || context.is_cancelled() || !backoff.pause().await {
-            return Err(fault.into());
+            return Err(fault);
         }
         tracing::debug!(%fault, "waiting to open a session");
     }
@@ -468,7 +469,7 @@ impl BackupRun<'_> {
                 Err(status) => from_status(&status),
             };
             if self.context.is_cancelled() || !backoff.retry_after(&fault).await {
-                return Err(fault.into());
+                return Err(fault);
             }
         };
         if response.snapshot.is_empty() {

@@ -3,9 +3,6 @@
 
 use std::borrow::Cow;
 
-/// Maximum number of lines that `find_faulty_line` tries, nearest to the error first.
-const SUSPECT_LINES_MAX: usize = 16;
-
 /// Why bytes are not valid text, and how to fix that. The content is never quoted, because it may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
@@ -37,37 +34,22 @@ pub enum TextError {
 /// # Errors
 /// If the bytes are in another encoding. The error gives the line.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
-    let text = match bytes {
-        // Little-endian UTF-32 starts with the same mark; the check for NUL below rejects it.
-        [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16(rest, u16::from_le_bytes)?),
-        [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)?),
-        _ => Cow::Borrowed(std::str::from_utf8(bytes).map_err(|error| TextError::NotUtf8 {
-            line: line_at(&bytes[..error.valid_up_to()]),
-        })?),
-    };
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        let valid = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        let line = line_at(valid.as_bytes());
+        return Err(if encoding == encoding_rs::UTF_8 {
+            TextError::NotUtf8 { line }
+        } else {
+            TextError::NotUtf16 { line }
+        });
+    }
+    // Little-endian UTF-32 has the byte-order mark of UTF-16, and is rejected here.
     match text.find('\0') {
         Some(zero) => Err(TextError::Zeros {
             line: line_at(&text.as_bytes()[..zero]),
         }),
         None => Ok(without_byte_order_marks(text)),
-    }
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {
-    let (units, rest) = bytes.as_chunks::<2>();
-    // Allocate the maximum up front, because reallocation could leave a copy of a secret in memory.
-    let mut text = String::with_capacity(units.len() * 3);
-    for char in char::decode_utf16(units.iter().copied().map(unit)) {
-        text.push(char.map_err(|_| TextError::NotUtf16 {
-            line: line_at(text.as_bytes()),
-        })?);
-    }
-    if rest.is_empty() {
-        Ok(text)
-    } else {
-        Err(TextError::NotUtf16 {
-            line: line_at(text.as_bytes()),
-        })
     }
 }
 
@@ -157,51 +139,22 @@ pub fn misprint_in(text: &str) -> Option<Misprint> {
     })
 }
 
-/// Finds the misprint that makes a text fail to parse, if that is the cause. Names and comments may contain such
-/// characters on purpose. `fails_at` is as for [`find_faulty_line`].
-pub fn misprint(text: &str, fails_at: impl Fn(&str) -> Option<usize>) -> Option<Misprint> {
-    let repair = |line: &str| {
-        // A line without a misprint needs no repair.
-        misprint_in(line)?;
-        let corrected = line.chars().map(|char| match substitution(char) {
-            Some((_, meant)) => meant.to_owned(),
-            None => char.to_string(),
-        });
-        Some(corrected.collect())
-    };
-    let line = find_faulty_line(text, fails_at, repair)?;
-    let found = misprint_in(text.split('\n').nth(line - 1)?)?;
-    Some(Misprint { line, ..found })
+/// Finds a substituted character that may have caused a parser to fail at `error_line`. Those in comments and between plain
+/// quotes are intentional.
+pub fn misprint_at(text: &str, error_line: usize) -> Option<Misprint> {
+    lines_near(text, error_line).find_map(|(line, content)| {
+        let unquoted: String = content.split(['"', '\'']).step_by(2).collect();
+        let found = misprint_in(unquoted.split('#').next()?)?;
+        Some(Misprint { line, ..found })
+    })
 }
 
-/// Finds the line, starting at 1, whose repair lets the parser get further in the text.
-///
-/// `fails_at` parses a text and returns the line of its first error. `repair` returns a repaired line, or `None` if
-/// there is nothing to repair.
-pub fn find_faulty_line(
-    text: &str,
-    fails_at: impl Fn(&str) -> Option<usize>,
-    repair: impl Fn(&str) -> Option<String>,
-) -> Option<usize> {
-    let error_line = fails_at(text)?;
-    let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let repair_helps = |index: usize, repaired_line: &str| {
-        let repaired_lines = [&lines[..index], &[repaired_line], &lines[index + 1..]].concat();
-        fails_at(&repaired_lines.concat()).is_none_or(|line| line > error_line)
-    };
-    // The index, starting at 0, and the repaired text of each line that can be repaired.
-    let mut suspects: Vec<(usize, String)> = lines
-        .iter()
-        .enumerate()
-        .filter_map(|(index, line)| Some((index, repair(line)?)))
-        .collect();
-    // A parser stops at or after the faulty line, so try the lines up to the error first, and the nearest first.
-    suspects.sort_by_key(|(index, _)| (*index >= error_line, index.abs_diff(error_line)));
-    suspects.truncate(SUSPECT_LINES_MAX);
-    let (faulty_index, _) = suspects
-        .into_iter()
-        .find(|(index, repaired_line)| repair_helps(*index, repaired_line))?;
-    Some(faulty_index + 1)
+/// The numbered lines that may have caused an error at `error_line`, nearest first. A parser stops at the faulty line or
+/// shortly after it.
+pub fn lines_near(text: &str, error_line: usize) -> impl Iterator<Item = (usize, &str)> {
+    const LINES_BEFORE: usize = 2;
+    let numbers = (error_line.saturating_sub(LINES_BEFORE).max(1)..=error_line).rev();
+    numbers.filter_map(|number| Some((number, text.lines().nth(number - 1)?)))
 }
 
 #[cfg(test)]
@@ -256,25 +209,10 @@ mod tests {
         );
     }
 
-    /// A parser for lines of the form `NAME "TEXT"`. Returns the first invalid line.
-    fn fails_at(text: &str) -> Option<usize> {
-        let is_good = |line: &str| {
-            let mut parts = line.split(' ');
-            let value = parts.nth(1).unwrap_or_default();
-            value.len() > 1 && value.starts_with('"') && value.ends_with('"') && parts.next().is_none()
-        };
-        text.lines().position(|line| !is_good(line)).map(|line| line + 1)
-    }
-
     #[test]
-    fn only_the_misprint_that_causes_the_error_is_reported() {
-        let found = misprint("a \"x–y\"\nb \"p\u{a0}q\"\nc\u{a0}\"z\"\n", fails_at).unwrap();
-        assert_eq!((found.line, found.char), (3, '\u{a0}'));
-        assert!(found.to_string().contains("no-break space (U+00A0)"), "{found}");
-        let found = misprint("a \"x\"\nb “y”\nc \n", fails_at).unwrap();
-        assert_eq!((found.line, found.meant), (2, "\""));
-        // An unrelated error is not blamed on a misprint.
-        assert_eq!(misprint("a \"x–y\"\nb\n", fails_at), None);
-        assert_eq!(misprint("a \"x–y\"\n", fails_at), None);
+    fn a_misprint_is_searched_only_near_the_error_and_outside_quotes_and_comments() {
+        let text = "a = “x”\nb = 'y – z' # 1–2\nc = 3\nd = 4\n";
+        let line = |error_line| misprint_at(text, error_line).map(|misprint| misprint.line);
+        assert_eq!([1, 3, 4].map(line), [Some(1), Some(1), None]);
     }
 }

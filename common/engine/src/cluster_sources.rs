@@ -20,5 +20,5 @@ pub(crate) async fn find(
             result => result,
         }
     };
-    Ok(across_failover(call).await?)
+    across_failover(call).await
 }

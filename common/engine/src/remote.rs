@@ -116,7 +116,7 @@ impl GrpcRemote {
                         Err(fault) => {
                             tracing::info!(error = %fault, "a request to the controller failed");
                             if !backoff.retry_after(&fault).await {
-                                return Err(fault.into());
+                                return Err(fault);
                             }
                         }
                     }

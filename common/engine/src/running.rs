@@ -79,9 +79,7 @@ impl RunningAgent {
                     ErrorKind::Timeout,
                     "the agent has not loaded the new configuration",
                 );
-                return Err(fault
-                    .with_hint("check its log, restart it, and repeat this command")
-                    .into());
+                return Err(fault.with_hint("check its log, restart it, and repeat this command"));
             }
         }
         Ok(())

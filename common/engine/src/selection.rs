@@ -18,7 +18,6 @@ pub use excludes::Excludes;
 pub use headerless::has_lost_header;
 pub use links::is_system_path;
 pub use mounts::is_pseudo;
-pub(crate) use mounts::unescape as unescape_mount_field;
 pub(crate) use read_from::Absent;
 pub use rules::Rules;
 

@@ -84,6 +84,25 @@ impl serde::Serialize for EventId {
     }
 }
 
+/// Splits `DATABASE.SCHEMA.TABLE` in SQL syntax into the database's plain name and `SCHEMA.TABLE`. Returns `None` for
+/// any other number of parts.
+pub fn split_database(name: &str) -> Option<(String, &str)> {
+    let mut is_quoted = false;
+    let mut dots = name.bytes().enumerate().filter(|(_, byte)| {
+        is_quoted ^= *byte == b'"';
+        *byte == b'.' && !is_quoted
+    });
+    let (Some((dot, _)), Some(_), None) = (dots.next(), dots.next(), dots.next()) else {
+        return None;
+    };
+    let database = &name[..dot];
+    let database = match database.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        Some(inner) => inner.replace("\"\"", "\""),
+        None => database.to_ascii_lowercase(),
+    };
+    Some((database, &name[dot + 1..]))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -110,23 +129,4 @@ mod tests {
             assert!(text.parse::<EventId>().is_err(), "{text}");
         }
     }
-}
-
-/// Splits `DATABASE.SCHEMA.TABLE` in SQL syntax into the database's plain name and `SCHEMA.TABLE`. Returns `None` for
-/// any other number of parts.
-pub fn split_database(name: &str) -> Option<(String, &str)> {
-    let mut is_quoted = false;
-    let mut dots = name.bytes().enumerate().filter(|(_, byte)| {
-        is_quoted ^= *byte == b'"';
-        *byte == b'.' && !is_quoted
-    });
-    let (Some((dot, _)), Some(_), None) = (dots.next(), dots.next(), dots.next()) else {
-        return None;
-    };
-    let database = &name[..dot];
-    let database = match database.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        Some(inner) => inner.replace("\"\"", "\""),
-        None => database.to_ascii_lowercase(),
-    };
-    Some((database, &name[dot + 1..]))
 }

@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn bare_statuses_map_to_a_kind_and_long_messages_are_truncated() {
         assert_eq!(
-            from_status(&Status::permission_denied("no")).kind,
+            from_status(Status::permission_denied("no")).kind,
             ErrorKind::Denied
         );
         let status = to_status_with(ErrorKind::Io, &"ä".repeat(5000), None);

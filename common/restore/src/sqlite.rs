@@ -131,11 +131,13 @@ pub fn usage(dir: impl AsFd, name: &[u8]) -> Usage {
     }
 }
 
-/// Whether a process sees a bind mount of a file with this name. The fourth field of `mountinfo` is the mounted path.
+/// Whether a process sees a bind mount of a file with this name.
 fn mounts_file(process: Pid, name: &[u8]) -> bool {
     let table = std::fs::read(format!("/proc/{}/mountinfo", process.as_raw_nonzero())).unwrap_or_default();
-    let suffix = format!("/{}", String::from_utf8_lossy(name).replace(' ', "\\040"));
-    String::from_utf8_lossy(&table)
-        .lines()
-        .any(|line| line.split(' ').nth(3).is_some_and(|path| path.ends_with(&suffix)))
+    holdfast_fs::parse_mounts(&table).any(|mount| {
+        mount
+            .root
+            .file_name()
+            .is_some_and(|file| file.as_encoded_bytes() == name)
+    })
 }

@@ -3,8 +3,6 @@
 use crate::error::{Error, Result};
 use std::{
     fs,
-    fs::File,
-    io::Write,
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::Path,
 };
@@ -41,12 +39,7 @@ pub fn rename_durably(from: &Path, to: &Path) -> Result<()> {
 
 /// Atomically replaces the file at `path` with `bytes`. After a crash it has either the old or the new content.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
-    let temp_path = path.with_extension("tmp");
-    let mut file = File::create(&temp_path).map_err(|e| Error::io("create", &temp_path, e))?;
-    file.write_all(bytes)
-        .map_err(|e| Error::io("write", &temp_path, e))?;
-    file.sync_data().map_err(|e| Error::io("sync", &temp_path, e))?;
-    rename_durably(&temp_path, path)
+    holdfast_fs::replace_file(path, bytes, 0o600).map_err(|e| Error::io("write", path, e))
 }
 
 /// Reads a file; `None` if it does not exist.

@@ -77,15 +77,15 @@ impl AgentService for Agents {
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
         let answer = self.admit(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| to_status(error))
+        answer.map(Response::new).map_err(to_status)
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
         let identity = PeerIdentity::of(&request)?;
-        require(&identity, Right::BeAgent).map_err(|error| to_status(error))?;
+        require(&identity, Right::BeAgent).map_err(to_status)?;
         let chain = self
             .certify(&identity, &request.into_inner().csr_der)
-            .map_err(|error| to_status(error))?;
+            .map_err(to_status)?;
         Ok(Response::new(v1::RenewResponse { chain_der: chain }))
     }
 
@@ -94,7 +94,7 @@ impl AgentService for Agents {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let identity = PeerIdentity::of(&request)?;
-        require(&identity, Right::BeAgent).map_err(|error| to_status(error))?;
+        require(&identity, Right::BeAgent).map_err(to_status)?;
         let incoming = request.into_inner();
         let (messages, outgoing) = mpsc::channel(crate::jobs::STREAM_QUEUE);
         let service = self.clone();
@@ -258,9 +258,7 @@ impl Agents {
         let has_automatic_tests = hello.has_automatic_tests;
         let has_discovery = hello.has_discovery;
         let protocol = holdfast_proto::protocol::of_agent(&hello);
-        self.record_hello(&identity, hello)
-            .await
-            .map_err(|error| to_status(error))?;
+        self.record_hello(&identity, hello).await.map_err(to_status)?;
         let agent = &identity.name;
         let registration = self.hub.register(agent, boot_id, protocol, messages.clone());
         self.hub.set_hooks(agent, hooks);
@@ -270,10 +268,10 @@ impl Agents {
         self.hub.set_discovery(agent, has_discovery);
         // Send keys before any job is offered, so that an agent that missed a rotation starts with the new key.
         let mut keys = keys::KeyDelivery::new(&self.catalog, &self.hub, &identity);
-        keys.send().map_err(|error| to_status(error))?;
+        keys.send().map_err(to_status)?;
         self.reconcile_jobs(agent, &reported_jobs)
             .await
-            .map_err(|error| to_status(error))?;
+            .map_err(to_status)?;
         // Leave the hub's sender as the only one, so that the stream closes when the agent is unregistered.
         drop(messages);
         let served = self.receive(agent, &mut incoming, &registration, keys).await;
@@ -282,7 +280,7 @@ impl Agents {
     }
 
     fn send_welcome(&self, messages: &mpsc::Sender<ControllerMessage>) -> Result<(), Status> {
-        let meta = self.catalog.view().meta().map_err(|error| to_status(error))?;
+        let meta = self.catalog.view().meta().map_err(to_status)?;
         let welcome = Welcome {
             cluster: meta.as_ref().map(|meta| meta.cluster).convert(),
             now: self.catalog.now(),

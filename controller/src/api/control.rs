@@ -297,7 +297,7 @@ impl Control {
 /// Returns the calling administrator or user. The server has already checked the call against `rules`.
 fn admin<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
-    require(&identity, Right::Operate).map_err(|error| to_status(error))?;
+    require(&identity, Right::Operate).map_err(to_status)?;
     Ok(actor_of(&identity))
 }
 

@@ -153,7 +153,7 @@ async fn fail_for_outdated_agent(catalog: &Catalog, job: &Job) -> Result<()> {
     let command = Command::FinishJob {
         job: job.id,
         attempt: job.attempt,
-        outcome: JobOutcome::of_error(JobState::Failed, ErrorKind::Unsupported, text).into(),
+        outcome: JobOutcome::of_error(JobState::Failed, ErrorKind::Unsupported, text),
     };
     catalog.propose(Actor::System, None, command).await.map(drop)
 }

@@ -21,7 +21,7 @@ job: core
 postgres: core job
 process: core
 store: core job repo
-net: core fs job proto
+net: core fs proto
 recovery: core job policy
 kind: core policy
 SPEC: core kind policy
@@ -31,7 +31,7 @@ kubernetes: core SPEC
 dump: core job net postgres process SPEC restore
 LIBRARY: core net process SPEC restore
 restore: core fs job net policy process proto repo store
-engine: core fs job kind net policy process proto repo store specs restore
+engine: core fs job net policy process proto repo store restore
 DRIVER: core fs job kind net policy process proto repo store SPEC LIBRARY restore engine DRIVER
 drivers: restore engine DRIVER
 agent: core fs job kind net policy process proto repo version specs LIBRARY restore engine drivers DRIVER

@@ -3,6 +3,7 @@
 use crate::restore::consent::Consent;
 use holdfast_core::{Result, fault};
 use holdfast_engine::{config::drop_in, running::RunningAgent};
+use holdfast_fs::MountInfo;
 use std::path::{Path, PathBuf};
 
 /// The paths that belong to the new host: its accounts and logins, identity, network, storage, operating system and
@@ -54,9 +55,9 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub fn read(consent: &Consent) -> Result<Self> {
-        let table = Path::new("/proc/self/mounts");
+        let table = Path::new("/proc/self/mountinfo");
         let mounts = std::fs::read(table).map_err(fault::io_at("read", table))?;
-        let mut layout = Self::new(consent, &String::from_utf8_lossy(&mounts));
+        let mut layout = Self::new(consent, holdfast_fs::parse_mounts(&mounts));
         layout.kept.extend(std::env::current_exe());
         if let Some(agent) = RunningAgent::find(&consent.state_dir) {
             layout.kept.extend([drop_in::dir(&agent.config), agent.config]);
@@ -64,14 +65,10 @@ impl Layout {
         Ok(layout)
     }
 
-    fn new(consent: &Consent, mount_table: &str) -> Self {
-        let mounts = Vec::from_iter(mount_table.lines().filter_map(|line| {
-            let mut fields = line.split(' ').skip(1);
-            let (path, kind) = (fields.next()?.replace(r"\040", " "), fields.next()?);
-            Some((
-                PathBuf::from(path),
-                NETWORK_TYPES.iter().any(|start| kind.starts_with(start)),
-            ))
+    fn new(consent: &Consent, mounts: impl Iterator<Item = MountInfo>) -> Self {
+        let mounts = Vec::from_iter(mounts.map(|mount| {
+            let is_remote = NETWORK_TYPES.iter().any(|start| mount.fs_type.starts_with(start));
+            (mount.point, is_remote)
         }));
         let mut kept = Vec::from_iter(KEPT.split(' ').map(PathBuf::from));
         let has_own_dir = |dir: &PathBuf| {
@@ -174,7 +171,12 @@ mod tests {
             ..Scope::default()
         };
         let consent = Consent::new(Path::new("/nonexistent/state"), "old".parse().unwrap(), scope).unwrap();
-        let layout = Layout::new(&consent, "disk / ext4 rw\nnas:/a /srv/my\\040media/nas nfs4 rw\n");
+        let layout = Layout::new(
+            &consent,
+            holdfast_fs::parse_mounts(
+                b"1 0 8:1 / / rw - ext4 disk rw\n2 1 0:9 / /srv/my\\040media/nas rw - nfs4 nas:/a rw\n",
+            ),
+        );
         for (expected, paths) in [
             (
                 Treatment::Keep,

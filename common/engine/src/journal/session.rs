@@ -199,7 +199,7 @@ impl Session {
             reason: reason.into(),
         };
         let mut client = data_client(self.connections[0].clone());
-        let closed = async { Ok(client.close_session(request).await.map_err(from_status)?) };
+        let closed = async { client.close_session(request).await.map_err(from_status) };
         if let Err(error) = within(CALL_TIMEOUT, closed).await {
             tracing::debug!(%error, "cannot close the journal; its lease will expire");
         }
@@ -454,7 +454,7 @@ impl Journal {
                 Some(millis) if fault.kind.is_transient() => {
                     tokio::time::sleep(Duration::from_millis(*millis)).await;
                 }
-                _ => return Err(fault.into()),
+                _ => return Err(fault),
             }
         };
         if !response.missing.is_empty() {

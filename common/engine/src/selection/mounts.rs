@@ -70,10 +70,11 @@ impl MountTable {
 
     /// Returns the mount points below `dir`, whose path must not contain symbolic links.
     pub fn below(&self, dir: &Path) -> MountPoints {
-        let mounts = self.0.split(|byte| *byte == b'\n').filter_map(parse_mount_line);
+        let mounts = holdfast_fs::parse_mounts(&self.0);
         mounts
-            .filter_map(|(point, fs_type)| {
-                let point = point.strip_prefix(dir).ok()?;
+            .filter_map(|mount| {
+                let point = mount.point.strip_prefix(dir).ok()?;
+                let fs_type = mount.fs_type.as_bytes();
                 let is_pseudo =
                     fs_type != AUTOFS && PSEUDO_FILE_SYSTEMS.iter().any(|(_, pseudo)| *pseudo == fs_type);
                 let reason = if is_pseudo {
@@ -85,36 +86,6 @@ impl MountTable {
             })
             .collect()
     }
-}
-
-/// Parses the mount point and the file system type from a line of `/proc/self/mountinfo` (proc(5)).
-fn parse_mount_line(line: &[u8]) -> Option<(PathBuf, &[u8])> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    // The mount point is the fifth field. The type follows the separator `-`.
-    let point = unescape(fields.nth(4)?);
-    let fs_type = fields.skip_while(|field| *field != b"-").nth(1)?;
-    Some((OsString::from_vec(point).into(), fs_type))
-}
-
-/// Decodes a field in which whitespace and similar bytes are written as a backslash and three octal digits.
-pub(crate) fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((first, tail)) = rest.split_first() {
-        let digits = tail.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match byte.filter(|_| *first == b'\\') {
-            Some(byte) => {
-                out.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                out.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    out
 }
 
 #[cfg(test)]
@@ -142,18 +113,5 @@ mod tests {
         assert_eq!(table.below(Path::new("/srv/a")), expected.into());
         assert_eq!(table.below(Path::new("/srv/a/proc")), MountPoints::new());
         assert_eq!(table.below(Path::new("/")).len(), 5);
-    }
-
-    #[test]
-    fn only_valid_octal_escapes_are_decoded() {
-        for (field, expected) in [
-            (&b"/a\\134b"[..], &b"/a\\b"[..]),
-            (b"/a\\12", b"/a\\12"),
-            (b"/040", b"/040"),
-            (b"/a\\777", b"/a\\777"),
-            (b"\\011\\012", b"\t\n"),
-        ] {
-            assert_eq!(unescape(field), expected);
-        }
     }
 }

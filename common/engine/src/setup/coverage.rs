@@ -50,7 +50,7 @@ impl HostSources {
         let sources = match across_failover(list).await {
             Ok(response) => response.sources,
             Err(fault) if matches!(fault.kind, ErrorKind::Unsupported | ErrorKind::Denied) => Vec::new(),
-            Err(fault) => return Err(fault.into()),
+            Err(fault) => return Err(fault),
         };
         Ok(Self::new(config, agent, sources, setups))
     }

@@ -98,7 +98,7 @@ impl Options {
 
 /// An error with the action that resolves it.
 pub fn refusal(kind: ErrorKind, text: impl Into<String>, next: impl Into<String>) -> Fault {
-    Fault::new(kind, text.into()).with_hint(next.into()).into()
+    Fault::new(kind, text.into()).with_hint(next.into())
 }
 
 /// A [`refusal`] of a set-up that conflicts with the current state.

@@ -98,7 +98,7 @@ impl<'h> Hooks<'h> {
                     "the backup was stopped to run the post-hook after {} s; raise `backup_timeout` in its [hooks] section if the application can wait longer",
                     backup_timeout.as_secs_f64()
                 );
-                return Some(fault::external(ErrorKind::Timeout, message).into());
+                return Some(fault::external(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -223,9 +223,9 @@ async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>, was_killed: Arc<
         // The hook's output is not captured, so this read returns only when the hook has exited.
         if let Err(error) = process.read(&mut []) {
             was_killed.store(process.was_terminated(), Ordering::Relaxed);
-            return Err(error.into());
+            return Err(error);
         }
-        Ok(process.wait()?)
+        process.wait()
     })
     .await
 }

@@ -16,34 +16,13 @@ pub const PRIVATE_FILE: u32 = 0o600;
 /// Maximum size of a database's password file; enough for the access tokens of managed services.
 pub const PASSWORD_MAX: usize = 16 << 10;
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "this is a durable helper: the directory is synced below"
-)]
 /// Replaces a file atomically, so that after a crash it has either the old or the new content. It writes a temporary
 /// file in the same directory, calls fdatasync, renames it, and syncs the directory.
 ///
 /// # Errors
 /// `Io` or `NoSpace`. The old file is then unchanged, unless only the final directory sync failed.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    let temporary = temporary_beside(path)?;
-    let written = (|| {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        apply_shared_mode(&file, mode)?;
-        file.write_all(bytes)?;
-        file.sync_data()?;
-        fs::rename(&temporary, path)
-    })();
-    if let Err(error) = written {
-        // Best effort: the name is random, so a leftover file is harmless.
-        let _ = fs::remove_file(&temporary);
-        return Err(NetError::file("write", path)(error));
-    }
-    sync_parent(path)
+    holdfast_fs::replace_file(path, bytes, mode).map_err(NetError::file("write", path))
 }
 
 /// Creates a file that must not exist yet, and syncs it and its directory.
@@ -125,18 +104,6 @@ pub fn read_password(path: &Path) -> Result<Zeroizing<String>> {
 fn sync_parent(path: &Path) -> Result<()> {
     let parent = parent_dir(path);
     sync_dir(parent).map_err(NetError::file("sync directory", parent))
-}
-
-fn temporary_beside(path: &Path) -> Result<std::path::PathBuf> {
-    let name = path
-        .file_name()
-        .ok_or_else(|| NetError::Invalid(format!("{} is not a file path", path.display())))?;
-    let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(NetError::internal("generate random bytes"))?;
-    let mut temporary = std::ffi::OsString::from(".");
-    temporary.push(name);
-    temporary.push(format!(".{}.tmp", hex::encode(random)));
-    Ok(parent_dir(path).join(temporary))
 }
 
 #[cfg(test)]

@@ -28,14 +28,11 @@ fn parse<T>(text: &str, parser: impl Fn(&str) -> Result<T, toml::de::Error>) -> 
         Ok(settings) => return Ok(settings),
         Err(error) => error,
     };
-    let fails_at = |text: &str| {
-        let error = parser(text).err()?;
-        let at = error.span().map_or(text.len(), |span| span.start);
-        Some(text::line_at(text.as_bytes().get(..at).unwrap_or_default()))
-    };
+    let at = error.span().map_or(text.len(), |span| span.start);
+    let line = text::line_at(text.as_bytes().get(..at).unwrap_or_default());
     let message = describe_error(&error, text);
-    Err(match (text::misprint(text, fails_at), nearest_in(&message)) {
-        (Some(misprint), _) => format!("{misprint}: retype it"),
+    Err(match (text::misprint_at(text, line), nearest_in(&message)) {
+        (Some(misprint), _) => format!("{message}; {misprint}: retype it"),
         (None, Some(known)) => format!("{message}; did you mean `{known}`?"),
         (None, None) => message,
     })

@@ -3,7 +3,7 @@
 //! Glob patterns often start with characters that are special in YAML. Editors and other programs also replace typed
 //! characters with look-alikes (*misprints*), such as typographic quotes and no-break spaces.
 
-use super::{SourceDocument, SourceSpec, kinds::read};
+use super::{SourceDocument, SourceSpec};
 use holdfast_core::{Fault, Result, fault::invalid, nearest_in, text};
 use serde::Deserialize as _;
 use serde_norway::Value;
@@ -16,22 +16,21 @@ const INDICATORS: &[char] = &[
 
 /// Converts a parser error to a fault that names the cause and the fix, if they can be determined.
 pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
-    let replace_tabs = |line: &str| {
-        let indented = line.len() - line.trim_start().len();
-        let (indent, rest) = line.split_at(indented);
-        indent.contains('\t').then(|| indent.replace('\t', "  ") + rest)
-    };
-    // Each of these checks tries a correction, and reports the line whose correction lets the parser get further.
-    if let Some(line) = text::find_faulty_line(text, first_error_line, replace_tabs) {
+    let error_line = error.location().map_or(0, |at| at.line());
+    let find =
+        |is_faulty: fn(&str) -> bool| text::lines_near(text, error_line).find(|(_, line)| is_faulty(line));
+    if let Some((line, _)) = find(|line| line.trim_start_matches(' ').starts_with('\t')) {
         return invalid(format!(
             "line {line} is indented with a tab, which YAML does not allow"
         ))
         .with_hint("indent with spaces");
     }
-    if let Some(misprint) = text::misprint(text, first_error_line) {
-        return invalid(misprint.to_string()).with_hint("retype that character");
+    if let Some(misprint) = text::misprint_at(text, error_line) {
+        return invalid(format!("{error}; {misprint}")).with_hint("retype that character");
     }
-    if let Some(line) = text::find_faulty_line(text, first_error_line, add_missing_quotes) {
+    if let Some((line, _)) =
+        find(|line| !unquoted_values(line).is_empty()).filter(|(line, _)| *line == error_line)
+    {
         return needs_quotes(text, line);
     }
     // A document of an unknown kind is parsed as a source, so the parser knows only that kind.
@@ -50,12 +49,6 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
         Some(known) => invalid(&message).with_hint(format!("did you mean `{known}`?")),
         None => invalid(message),
     }
-}
-
-/// Returns the line of the first parse error.
-fn first_error_line(text: &str) -> Option<usize> {
-    let error = read(text).find_map(Result::err)?;
-    Some(error.location().map_or(0, |at| at.line()))
 }
 
 /// Builds the error for an unquoted value on the 1-based `line`.
@@ -169,20 +162,6 @@ pub(super) fn refuse_misprints(text: &str, document: &SourceDocument) -> Result<
 
 fn quote(value: &str) -> String {
     serde_json::Value::from(value).to_string()
-}
-
-/// Returns the line with the missing quotes added, or `None` if none are missing.
-fn add_missing_quotes(line: &str) -> Option<String> {
-    let values = unquoted_values(line);
-    let mut quoted = String::new();
-    let mut copied_to = 0;
-    for value in &values {
-        quoted.push_str(&line[copied_to..value.start]);
-        quoted.push_str(&quote(&line[value.clone()]));
-        copied_to = value.end;
-    }
-    quoted.push_str(&line[copied_to..]);
-    (!values.is_empty()).then_some(quoted)
 }
 
 /// Returns the byte ranges of the unquoted list items or values in `line` that start with a special character.

@@ -44,7 +44,7 @@ impl PeerService for Service {
     type PullStream = BoxStream<'static, Result<PeerFrame, Status>>;
 
     async fn call(&self, request: tonic::Request<PeerFrame>) -> Result<Response<PeerFrame>, Status> {
-        let decoded = decode(request.get_ref()).map_err(|error| to_status(error))?;
+        let decoded = decode(request.get_ref()).map_err(to_status)?;
         match (self.require_member(&request), decoded) {
             (Ok(()), decoded) => {
                 let sender = PeerIdentity::of(&request)?.name.clone();
@@ -268,5 +268,5 @@ fn unavailable(cause: impl ToString) -> Error {
 }
 
 pub(crate) fn respond<T>(outcome: Result<T>) -> Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(|error| to_status(error))
+    outcome.map(Response::new).map_err(to_status)
 }

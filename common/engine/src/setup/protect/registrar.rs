@@ -251,7 +251,7 @@ impl Registrar {
                 job_state::QUEUED | job_state::OFFERED => {
                     let text = format!("the {kind} of {} is still queued", self.source(name));
                     let hint = "it starts when the agent is connected and the policy's window is open";
-                    return Err(Fault::new(ErrorKind::Unavailable, text).with_hint(hint).into());
+                    return Err(Fault::new(ErrorKind::Unavailable, text).with_hint(hint));
                 }
                 state => {
                     let reason = if job.error.is_empty() { state } else { &job.error };

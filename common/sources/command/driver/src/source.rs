@@ -129,7 +129,7 @@ impl Capture for Backup {
             let stored = streams.stream(&backup.path, &mut output);
             // If the command failed, report its error instead of the generic read error that it caused.
             if let Some(failure) = output.failure.take() {
-                return Err(failure.into());
+                return Err(failure);
             }
             stored?;
             Ok(output.process.messages_note())
@@ -145,7 +145,7 @@ impl Capture for Backup {
                 self.invocation.label,
                 limit.as_secs_f64()
             );
-            return Err(fault::external(ErrorKind::Timeout, message).into());
+            return Err(fault::external(ErrorKind::Timeout, message));
         };
         let (outcome, note) = stored?;
         self.note = note;

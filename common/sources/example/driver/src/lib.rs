@@ -45,7 +45,9 @@ impl AgentDriver for Driver {
 
     fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
         if request.server.is_some() {
-            return Err(fault::invalid("an append-only file is restored only to a directory").into());
+            return Err(fault::invalid(
+                "an append-only file is restored only to a directory",
+            ));
         }
         let (options, streams) = (parse(request.options)?, request.streams);
         Ok(Some(Box::new(FileRestorer { options, streams })))

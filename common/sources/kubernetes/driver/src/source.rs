@@ -61,7 +61,7 @@ impl SourceKind for Kubernetes {
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let job = self.backup(context, source)?;
         let claims = job.open_claims().await?;
-        let summary = blocking(move || Ok(backup::check(&job.connect()?, &job.settings)?)).await?;
+        let summary = blocking(move || backup::check(&job.connect()?, &job.settings)).await?;
         let mut findings = Vec::new();
         let mut add = |what: &str, why: &str, fix: &str| {
             findings.push(finding(what, why, fix));
@@ -111,7 +111,7 @@ struct Backup {
 
 impl Backup {
     fn connect(&self) -> Result<Client> {
-        Ok(Client::connect(&self.cluster, Arc::clone(&self.cancel))?)
+        Client::connect(&self.cluster, Arc::clone(&self.cancel))
     }
 
     /// Returns `None` if the source does not back up claims.
@@ -137,7 +137,7 @@ impl Backup {
             error: None,
         };
         let summary = backup::run(&self.connect()?, &self.settings, &mut sink, claims);
-        let summary = summary.map_err(|error| sink.error.take().unwrap_or_else(|| error.into()))?;
+        let summary = summary.map_err(|error| sink.error.take().unwrap_or(error))?;
         sink.tree.finish(ROOT)?;
         Ok(summary)
     }

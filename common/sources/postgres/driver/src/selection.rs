@@ -102,45 +102,6 @@ impl ClusterRules {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::{fs, fs::File};
-
-    fn rules(place: Place) -> ClusterRules {
-        ClusterRules::new(PgVersion::V15, place, "data".into(), 131_072, None)
-    }
-
-    #[test]
-    fn only_the_init_fork_of_an_unlogged_relation_is_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in ["16384", "16384_fsm", "16384.1", "16384_init", "16385"] {
-            fs::write(dir.path().join(name), b"").unwrap();
-        }
-        let open = OwnedFd::from(File::open(dir.path()).unwrap());
-        let rules = rules(Place::DataDirectory);
-        let action = |path: &str| rules.action(Path::new(path), FileType::RegularFile, &open);
-        for name in ["16384", "16384_fsm", "16384.1"] {
-            assert_eq!(action(&format!("base/5/{name}")), EntryAction::Leave, "{name}");
-        }
-        for path in ["base/5/16384_init", "base/5/16385", "other/16384", "16384"] {
-            assert_eq!(action(path), EntryAction::Take, "{path}");
-        }
-    }
-
-    #[test]
-    fn pages_are_numbered_within_their_fork() {
-        let rules = rules(Place::DataDirectory);
-        let file = rules.relation(Path::new("base/5/16384_vm.2")).unwrap();
-        assert_eq!(
-            (file.first_block, file.name.as_str()),
-            (262_144, "data/base/5/16384_vm.2")
-        );
-        assert!(rules.relation(Path::new("base/5/PG_VERSION")).is_none());
-        assert!(rules.relation(Path::new("pg_xact/0000")).is_none());
-    }
-}
-
 impl DatabaseRules for ClusterRules {
     fn action(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> EntryAction {
         let path = path.as_os_str().as_bytes();
@@ -227,5 +188,44 @@ impl PagedFile for RelationPages<'_> {
         if let Some((audit, first_block)) = self.audit_at(offset) {
             audit.compare(&self.name, first_block + index as u32, page, stored);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, fs::File};
+
+    fn rules(place: Place) -> ClusterRules {
+        ClusterRules::new(PgVersion::V15, place, "data".into(), 131_072, None)
+    }
+
+    #[test]
+    fn only_the_init_fork_of_an_unlogged_relation_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["16384", "16384_fsm", "16384.1", "16384_init", "16385"] {
+            fs::write(dir.path().join(name), b"").unwrap();
+        }
+        let open = OwnedFd::from(File::open(dir.path()).unwrap());
+        let rules = rules(Place::DataDirectory);
+        let action = |path: &str| rules.action(Path::new(path), FileType::RegularFile, &open);
+        for name in ["16384", "16384_fsm", "16384.1"] {
+            assert_eq!(action(&format!("base/5/{name}")), EntryAction::Leave, "{name}");
+        }
+        for path in ["base/5/16384_init", "base/5/16385", "other/16384", "16384"] {
+            assert_eq!(action(path), EntryAction::Take, "{path}");
+        }
+    }
+
+    #[test]
+    fn pages_are_numbered_within_their_fork() {
+        let rules = rules(Place::DataDirectory);
+        let file = rules.relation(Path::new("base/5/16384_vm.2")).unwrap();
+        assert_eq!(
+            (file.first_block, file.name.as_str()),
+            (262_144, "data/base/5/16384_vm.2")
+        );
+        assert!(rules.relation(Path::new("base/5/PG_VERSION")).is_none());
+        assert!(rules.relation(Path::new("pg_xact/0000")).is_none());
     }
 }

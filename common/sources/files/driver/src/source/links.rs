@@ -57,8 +57,7 @@ async fn find(context: &JobContext, links: Vec<PathBuf>) -> Result<Targets> {
     blocking(move || {
         let first = links[0].display().to_string();
         // A target can be on an unresponsive file system.
-        detect::with_timeout(&first, move || uncovered_targets(&host, links))
-            .map_err(|reason| fault::internal(reason))
+        detect::with_timeout(&first, move || uncovered_targets(&host, links)).map_err(fault::internal)
     })
     .await
 }

@@ -266,8 +266,7 @@ impl Claims {
             // otherwise take effect after the hook that undoes it.
             let (own, cluster) = (hook.clone(), self.cluster.clone());
             let result =
-                blocking(move || Ok(own.run_pre(&Client::connect(&cluster, Arc::default())?, timeout)?))
-                    .await;
+                blocking(move || own.run_pre(&Client::connect(&cluster, Arc::default())?, timeout)).await;
             match result.as_ref().map_err(|fault| fault.kind) {
                 _ if !hook.has_post() => {}
                 Ok(()) | Err(ErrorKind::Io) => pending.confirm_pre().await?,

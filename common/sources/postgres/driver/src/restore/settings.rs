@@ -197,7 +197,7 @@ impl ConfigWriter<'_> {
             "the restored server is configured for production: its {running} run, and it can be streamed"
         );
         if stops_archiving {
-            self.coded_note(Code::Production, 
+            self.coded_note(Code::Production,
                 format!("{text}, but it does not archive WAL, because it is not in the original's place"),
                 "protect it with `holdfast-agent protect`; to archive WAL instead, check archive_command, run ALTER \
                  SYSTEM SET archive_mode = on and restart it",

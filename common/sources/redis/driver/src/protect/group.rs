@@ -65,8 +65,7 @@ pub(super) async fn plan<'a>(
     {
         return Err(error
             .clone()
-            .with_hint("repeat this command when the group has a primary")
-            .into());
+            .with_hint("repeat this command when the group has a primary"));
     }
     let source = host.registrar.source(&record.name);
     let name = login_name(&source);

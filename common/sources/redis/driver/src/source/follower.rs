@@ -352,12 +352,11 @@ impl FollowerRun<'_> {
         loop {
             match attachment.events.recv().await {
                 Some(Event::Bytes(bytes)) => {
-                    match self
+                    if let Err(error) = self
                         .check_replayable_commands(&bytes, &attached.client, &watch.address)
                         .await
                     {
-                        Err(error) => return error.downcast::<RedisError>().cloned().ok_or(error),
-                        Ok(()) => {}
+                        return error.downcast::<RedisError>().cloned().ok_or(error);
                     }
                     self.append(&history, &bytes).await?;
                     watch.progressed_at = Instant::now();

@@ -327,7 +327,7 @@ impl Engine {
 
 /// An error of a volumes source. Unlike a `Fault`, it is never mistaken for an outage of the controllers.
 pub fn failure(kind: ErrorKind, text: impl std::fmt::Display) -> Fault {
-    fault::external(kind, text).into()
+    fault::external(kind, text)
 }
 
 /// The error has the kind `NotFound` or `Io` if the engine has refused the request. With any other kind, the request may

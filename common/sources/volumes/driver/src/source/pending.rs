@@ -317,7 +317,7 @@ async fn resume_entry(entry: &mut Entry) -> Result<Resumed> {
         };
         let (hook, timeout) = (hook.clone(), entry.timeout);
         let result =
-            blocking(move || Ok(hook.run_post(&Client::connect(&cluster, Arc::default())?, timeout)?)).await;
+            blocking(move || hook.run_post(&Client::connect(&cluster, Arc::default())?, timeout)).await;
         match result.as_ref().map_err(|fault| fault.kind) {
             Err(ErrorKind::NotFound) => *failures = POST_ATTEMPTS_MAX,
             Err(ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Denied | ErrorKind::Conflict) => {
