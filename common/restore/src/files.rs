@@ -16,11 +16,13 @@ mod content;
 mod delete;
 mod dir;
 mod dispatcher;
+mod entries;
 mod leftovers;
 mod listing;
 mod lookup;
 mod metadata;
 mod name_collisions;
+mod options;
 mod read_ahead;
 pub mod read_back;
 mod selection;
@@ -30,10 +32,11 @@ mod target;
 mod worker;
 
 use crate::{
-    AllowedTargets, BlobOpener, ChunkReader, Progress, RestoreError, RestoreReport, Result, Snapshot,
+    BlobOpener, ChunkReader, RestoreError, RestoreReport, Result, Snapshot,
     bounds::CONTENT_IN_FLIGHT,
+    files::{metadata::link_groups::HardLinks, target::RestoreLocation},
     path::{PathLink, join_path, shown},
-    plan::{DiskSpace, IfExists, Mapping, OnPlan, Paths, Plan, Rules},
+    plan::{DiskSpace, Mapping, Paths, Plan},
     pool::{Pool, worker_count},
     read::{
         verify::CancelOnDrop,
@@ -46,108 +49,23 @@ pub use delete::on_removal::OnRemoval;
 use dir::Dir;
 use dispatcher::Dispatcher;
 use holdfast_repo::{EntryKind, RootTree};
-pub use metadata::owners::{Owners, Renumbered};
 use metadata::{ancestors::Ancestors, owners::OwnerMap};
+pub use options::{Layout, Owners, Renumbered, RestoreOptions};
 pub(crate) use selection::Totals;
 use selection::{Placement, SelectedTree, select_trees};
 use std::{
     os::fd::{AsFd as _, OwnedFd},
     path::Path,
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
 };
+use survey::Survey;
 pub use survey::disk_space_of;
-use survey::{RestoreLocation, Survey};
 pub use target::Destination;
 use target::Target;
 use worker::Worker;
 
 /// If the approval of a plan takes longer, the SQLite databases that it replaces are examined again.
 const SURVEY_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(1);
-
-/// How snapshot paths map to paths below the target.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Layout {
-    /// `TARGET/` followed by the absolute path.
-    #[default]
-    Paths,
-    /// The content of the only tree, directly in the target.
-    Content,
-    /// The content of this snapshot directory, directly in the target. If the path is a file, it keeps its name.
-    Below(Vec<u8>),
-    /// A single tree of a database cluster, such as a PostgreSQL data directory. The caller does its own planning and
-    /// prevents use of an incomplete result. Entries that the snapshot lacks are therefore deleted first, even if the
-    /// snapshot is partial, and large files are overwritten in place.
-    Tree {
-        /// The tree's path.
-        path: Vec<u8>,
-        /// The path components from the target to the directory that receives the content. If empty, the target itself
-        /// receives the content and the tree's attributes.
-        below: Vec<Vec<u8>>,
-    },
-}
-
-/// What to restore, and how.
-#[derive(Debug, Clone, Default)]
-pub struct RestoreOptions {
-    /// The paths to restore, in the syntax of [`Snapshot::lookup`]; empty for all. Missing ancestor directories are
-    /// restored with their attributes but without their other entries. Existing ancestors are unchanged.
-    pub paths: Vec<Vec<u8>>,
-    /// Paths that are neither restored nor deleted, as components relative to each tree. Cannot be combined with
-    /// `paths`.
-    pub except: Vec<Vec<Vec<u8>>>,
-    /// How snapshot paths map to the target.
-    pub layout: Layout,
-    /// Allows a target that is not empty. Each file, link and device is replaced atomically, directories are merged,
-    /// and entries that the snapshot lacks are kept. Content that is already present is not fetched, so an interrupted
-    /// restore resumes.
-    pub in_place: bool,
-    /// How to treat existing files.
-    pub if_exists: IfExists,
-    /// Overwrites files larger than [`crate::bounds::REWRITE_MIN`] in place, even if there is space for a temporary
-    /// copy.
-    pub overwrite: bool,
-    /// Starts even if the target appears to lack free space.
-    pub no_space_check: bool,
-    /// Receives the restore plan and may decline it.
-    pub on_plan: OnPlan,
-    /// After everything is restored, deletes the entries in the restored directories that the snapshot lacks, except
-    /// those that the backup excluded. A dry run only reports them. Requires `in_place`.
-    pub delete: bool,
-    /// The source's current exclude patterns, as the user wrote them. No newer backup contains these paths, so they are
-    /// not deleted either.
-    pub excludes: Vec<String>,
-    /// Is notified of each deletion.
-    pub on_removal: OnRemoval,
-    /// How to map owners.
-    pub owners: Owners,
-    /// Omits attributes that grant privileges on this host: set-ID bits of files, devices and capabilities. For
-    /// snapshots of other hosts.
-    pub unprivileged: bool,
-    /// The directories that the target must be inside when it is opened. `None` allows any target.
-    pub allowed: Option<AllowedTargets>,
-    /// Only plan: nothing is written, and no content is fetched.
-    pub dry_run: bool,
-    /// The number of worker threads. Defaults to three times the number of cores.
-    pub workers: Option<usize>,
-    /// Updated while the restore runs.
-    pub progress: Arc<Progress>,
-    /// Set this flag to cancel the restore. Dropping the future also sets it.
-    pub cancel: Arc<AtomicBool>,
-}
-
-impl RestoreOptions {
-    fn rules(&self) -> Rules {
-        Rules {
-            if_exists: self.if_exists,
-            delete: self.delete,
-            by_pattern: self.paths.iter().any(|path| crate::pattern::is_pattern(path)),
-        }
-    }
-
-    fn is_database_cluster(&self) -> bool {
-        matches!(self.layout, Layout::Tree { .. })
-    }
-}
 
 /// Restores a snapshot into the directory `target`, which must be empty or absent unless `in_place` is set. All written
 /// data is durable on return. Unrecoverable content and entries that the file system rejects are listed as problems in
@@ -444,29 +362,33 @@ fn execute_plan(
         delete::remove(opener, selected_trees, target, options)?;
     }
     ancestors.start(target);
+    let links = Arc::new(HardLinks::new());
     let written = write_trees(
         opener,
         snapshot.reader(),
         selected_trees,
         &mut ancestors,
         target,
+        &links,
         options,
     );
-    target.links.finish(target);
+    links.finish(target);
     ancestors.finish(target);
     let outcome = written.and_then(|()| target.sync());
     if target.is_database_cluster {
         return outcome.map(|()| will_delete);
     }
     let succeeded = outcome.is_ok() && target.problems.is_empty();
-    target.deferred.remove_displaced(target, succeeded);
+    target
+        .deferred
+        .remove_displaced(target.root(), &target.problems, succeeded);
     if will_delete && succeeded {
         // If deleting fails, the early return keeps the files that still have a temporary name. The entries that they
         // replace may already be deleted.
         delete::remove(opener, selected_trees, target, options)?;
         target.sync()?;
     }
-    target.deferred.finish(target);
+    target.deferred.finish(target.root(), &target.problems);
     outcome.map(|()| will_delete && succeeded)
 }
 
@@ -520,6 +442,7 @@ fn write_trees(
     selected_trees: &[SelectedTree<'_>],
     ancestors: &mut Ancestors<'_>,
     target: &Arc<Target>,
+    links: &Arc<HardLinks<Dir>>,
     options: &RestoreOptions,
 ) -> Result<()> {
     let threads = options.workers.unwrap_or_else(worker_count).max(1);
@@ -533,10 +456,12 @@ fn write_trees(
         || Worker::new(reader, &cache),
         |worker, task, pool| worker.work(task, pool),
         |pool| {
-            let mut dispatcher = Dispatcher::new(pool, target, reader, threads + queue_capacity);
+            let mut dispatcher = Dispatcher::new(pool, target, links, reader, threads + queue_capacity);
             for selected in selected_trees {
                 let path = &selected.path;
-                match write_tree(opener, selected, ancestors, target, &mut dispatcher) {
+                match Dir::of_target(target, links, selected)
+                    .and_then(|root| write_tree(opener, selected, ancestors, root, &mut dispatcher))
+                {
                     Err(error) if error.is_local() => target.problems.add(path.clone(), &error),
                     outcome => outcome?,
                 }
@@ -550,10 +475,10 @@ fn write_tree(
     opener: &mut BlobOpener,
     selected: &SelectedTree<'_>,
     ancestors: &mut Ancestors<'_>,
-    target: &Arc<Target>,
+    root: Arc<Dir>,
     dispatcher: &mut Dispatcher<'_>,
 ) -> Result<()> {
-    let Some(mut dir) = ancestors.descend(Dir::of_target(target, selected)?, &selected.ancestors)? else {
+    let Some(mut dir) = ancestors.descend(root, &selected.ancestors)? else {
         return Ok(());
     };
     let EntryKind::Dir { node, .. } = selected.entry.kind else {

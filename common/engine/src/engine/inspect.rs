@@ -3,6 +3,5 @@
 pub(super) mod access_times;
 pub(super) mod attributes;
 pub(super) mod holes;
-pub(super) mod leased_files;
 pub(super) mod mapped_writes;
 pub(super) mod prefetch;

@@ -1,14 +1,11 @@
-//! Records the data that applications were using during a run, and recognises the side files of SQLite databases.
+//! Recognises running database servers, and the side files of SQLite databases.
 
-use super::{Shared, record_problem};
 use crate::{
-    selection::{Root, Rules, Selection, has_database_name, open_beneath},
-    settled_stat::FileTime,
-    sqlite::LockedInodes,
+    engine::{outcome::record_problem, shared::Shared},
+    selection::{Root, Rules, open_beneath},
 };
 use holdfast_core::{Names, limits::LISTED_PROBLEMS_MAX};
 use holdfast_restore::sqlite;
-use parking_lot::Mutex;
 use rustix::{
     fs::{OFlags, Stat},
     io::Errno,
@@ -20,69 +17,8 @@ use std::{
         fd::{AsFd as _, OwnedFd},
         unix::ffi::OsStrExt as _,
     },
-    path::{Path, PathBuf},
-    sync::OnceLock,
+    path::Path,
 };
-
-/// Maximum number of paths in each list.
-const LISTED_MAX: usize = 10;
-
-/// The first paths that were recorded.
-#[derive(Default)]
-pub(super) struct PathList(Mutex<Vec<Vec<u8>>>);
-
-impl PathList {
-    pub fn add(&self, path: Vec<u8>) {
-        let mut paths = self.0.lock();
-        if paths.len() < LISTED_MAX && !paths.contains(&path) {
-            paths.push(path);
-        }
-    }
-
-    pub fn into_sorted(self) -> Vec<Vec<u8>> {
-        let mut paths = self.0.into_inner();
-        paths.sort();
-        paths
-    }
-}
-
-/// What a run knows about data that is in use.
-#[derive(Default)]
-pub(crate) struct LiveData {
-    /// The directory for the temporary copy of a SQLite database. It is locked while a copy exists, so that a run needs
-    /// space for only one. Without it, databases are read like other files.
-    pub copy_dir: Option<Mutex<PathBuf>>,
-    /// The files that changed while they were read.
-    pub(super) changed: PathList,
-    /// The data directories of running database servers.
-    pub(super) server_dirs: PathList,
-    /// Whether the parent trees are those of this backup's first pass.
-    pub is_second_pass: bool,
-    pub started_at: FileTime,
-    locked: OnceLock<LockedInodes>,
-}
-
-impl LiveData {
-    /// Begins a scan of `selection`. `copy_dir` is a private path for temporary copies.
-    pub fn for_pass(selection: &Selection, copy_dir: PathBuf, is_second_pass: bool) -> Self {
-        for root in selection.roots.iter().filter(|_| !is_second_pass) {
-            root.first_pass.take_unmerged();
-        }
-        Self {
-            copy_dir: Some(Mutex::new(copy_dir)),
-            is_second_pass,
-            started_at: FileTime::now(),
-            ..Self::default()
-        }
-    }
-
-    /// Whether a file may be a database with commits in a hidden log, which change none of its timestamps.
-    pub(super) fn may_have_hidden_log(&self, dir: &OwnedFd, name: &[u8], stat: &Stat) -> bool {
-        sqlite::is_database_size(stat.st_size as u64)
-            && (has_database_name(name) || self.locked.get_or_init(LockedInodes::read).contains(stat.st_ino))
-            && sqlite::usage(dir, name) == sqlite::Usage::OpenWithHiddenLog
-    }
-}
 
 /// Opens the directory of the file at `path` below the directory of `root`. Also returns the file's name.
 pub(super) fn open_parent<'p>(root: &Root, path: &'p Path) -> rustix::io::Result<(OwnedFd, &'p [u8])> {

@@ -2,29 +2,32 @@
 //! small files into the *arena*, a buffer that each worker reuses and that holds the contents of a whole batch.
 
 use super::{
-    Shared,
-    content::{
-        density::Method,
-        reader::{REREADS_MAX, read_large},
-        store_chunk::Sink,
-        stream::StreamWriter,
-    },
+    content::{density::Method, reader::REREADS_MAX, store_chunk::Sink, stream::StreamWriter},
     inspect::{
         attributes::{FileAttributes, Handle},
         prefetch::Prefetch,
     },
     live,
-    queue::Task,
     stats::add,
-    walk::{directory::Directory, entries::entry_after_read, section::Section},
+    walk::entries::entry_after_read,
 };
 use crate::{
+    engine::{
+        content::{open_file::read_large, stream::StreamProducer},
+        shared::Shared,
+        state::{
+            packer,
+            queue::Task,
+            tree::{Directory, Section},
+        },
+    },
     selection::{Rules, paged::ChecksumResult},
     settled_stat::{SettledStat, is_changed},
 };
 use holdfast_core::{Result, limits};
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
 use holdfast_restore::sqlite;
+use parking_lot::Mutex;
 use rustix::{
     fs::{FileType, Mode, OFlags, Stat},
     io::Errno,
@@ -40,8 +43,19 @@ use std::{
     sync::Arc,
 };
 
+/// Sends packs until the packer is closed, and stops the run at the first failure.
+pub(super) fn upload(shared: &Shared) {
+    let _worker_guard = shared.settings.limits.enter();
+    shared.packer.send_all(|pack| {
+        let sent = shared
+            .check_cancelled()
+            .and_then(|()| packer::send(pack, shared.remote.as_ref(), &shared.stats));
+        sent.map_err(|error| shared.fail(error)).ok()
+    });
+}
+
 /// Runs tasks until the queue is empty or stopped.
-pub(super) fn run(shared: &Shared) {
+pub(super) fn run(shared: &Shared, producer: &Mutex<Option<StreamProducer>>) {
     let _worker_guard = shared.settings.limits.enter();
     let mut sink = match Sink::new(shared) {
         Ok(sink) => sink,
@@ -55,11 +69,16 @@ pub(super) fn run(shared: &Shared) {
             Task::ReadLarge(section, index) => read_large(shared, &mut sink, &section, index, None),
             Task::Leased(file) => read_large(shared, &mut sink, &file.section, file.index, Some(file.since)),
             Task::Piece(piece) => piece.store(shared, &mut sink),
-            Task::Streams(top, producer) => producer(&mut StreamWriter {
-                shared,
-                sink: &mut sink,
-                top,
-            }),
+            Task::Streams(top) => {
+                let producer = producer.lock().take();
+                producer.map_or(Ok(()), |producer| {
+                    producer(&mut StreamWriter {
+                        shared,
+                        sink: &mut sink,
+                        top,
+                    })
+                })
+            }
         });
         if let Err(error) = result {
             shared.fail(error);

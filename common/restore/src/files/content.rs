@@ -6,3 +6,4 @@ pub(super) mod existing;
 pub(super) mod large;
 mod rewrite;
 pub(super) mod sparse;
+pub(super) mod staging;

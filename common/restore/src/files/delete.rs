@@ -12,7 +12,7 @@ pub(super) mod on_removal;
 pub use inspect::is_mount;
 
 use super::{
-    OnRemoval, RestoreOptions,
+    OnRemoval,
     leftovers::is_temporary,
     listing::{DirEntry, Lister, Listing},
     lookup::{self, is_holdfast_dir},
@@ -27,6 +27,7 @@ use super::{
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     error::check_cancelled,
+    files::options::RestoreOptions,
     path::{PathLink, join_path, shown},
     plan::Paths,
     read::{

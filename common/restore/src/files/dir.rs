@@ -8,7 +8,6 @@ use super::{
     metadata::{
         attributes::{Attributes, EXPOSED},
         deferred::DeferredKind,
-        hard_links::LinkKey,
         unlocked::Unlocked,
     },
     name_collisions::{NameCollisions, ignores_case},
@@ -17,12 +16,13 @@ use super::{
 };
 use crate::{
     RestoreError, Result,
+    files::metadata::{link_groups::HardLinks, link_key::LinkKey},
     path::{PathLink, names, shown},
     plan::{Conflict, IfExists, Step},
 };
 use holdfast_core::ErrorKind;
 use holdfast_fs::{open_below, open_dir};
-use holdfast_repo::{Entry, EntryKind};
+use holdfast_repo::Entry;
 use parking_lot::Mutex;
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags},
@@ -66,17 +66,24 @@ pub(super) struct Dir {
     /// The names of incomplete large files that earlier restores left here.
     pub(super) partials: Vec<Vec<u8>>,
     pub(super) target: Arc<Target>,
+    /// The files with several hard links in the whole target.
+    pub(super) links: Arc<HardLinks<Dir>>,
 }
 
 impl Dir {
     /// Opens the target itself. It acts as the tree's top directory if it receives the tree's content. An existing
     /// target keeps its attributes if the tree is only partly selected.
-    pub(super) fn of_target(target: &Arc<Target>, selected: &SelectedTree<'_>) -> Result<Arc<Self>> {
+    pub(super) fn of_target(
+        target: &Arc<Target>,
+        links: &Arc<HardLinks<Self>>,
+        selected: &SelectedTree<'_>,
+    ) -> Result<Arc<Self>> {
         let mut dir = Self::from_handle(
             target.handle()?,
             PathLink::root(&selected.base),
             names(&selected.base).len(),
             target,
+            links,
         );
         dir.is_fully_selected = selected.placement != Placement::AsEntry && selected.wanted.is_whole();
         if selected.placement != Placement::AsEntry && selected.ancestors.is_empty() {
@@ -93,7 +100,13 @@ impl Dir {
         Ok(dir.init_existing())
     }
 
-    fn from_handle(handle: OwnedFd, path: PathLink, base_depth: usize, target: &Arc<Target>) -> Self {
+    fn from_handle(
+        handle: OwnedFd,
+        path: PathLink,
+        base_depth: usize,
+        target: &Arc<Target>,
+        links: &Arc<HardLinks<Self>>,
+    ) -> Self {
         target.open_dirs.fetch_add(1, Relaxed);
         Self {
             handle,
@@ -106,6 +119,7 @@ impl Dir {
             collisions: None,
             partials: Vec::new(),
             target: Arc::clone(target),
+            links: Arc::clone(links),
         }
     }
 
@@ -115,7 +129,7 @@ impl Dir {
         self.target.note_file_system(self.fd());
         self.collisions = NameCollisions::of(self.fd()).map(Mutex::new);
         if self.target.in_place {
-            self.partials = leftovers::remove(&self);
+            self.partials = remove_leftovers(&self);
         }
         Arc::new(self)
     }
@@ -206,7 +220,13 @@ impl Dir {
             // no modes.
             let _ = fs::fchmod(&handle, ANCESTOR_MODE);
         }
-        let dir = Self::from_handle(handle, self.path.below(name), self.base_depth, &self.target);
+        let dir = Self::from_handle(
+            handle,
+            self.path.below(name),
+            self.base_depth,
+            &self.target,
+            &self.links,
+        );
         Ok((dir.init_existing(), is_new))
     }
 
@@ -230,7 +250,7 @@ impl Dir {
         let handle = open_dir(self.fd(), name).map_err(|errno| self.entry_error("enter", name, errno))?;
         let target = &self.target;
         target.counts.dirs.fetch_add(1, Relaxed);
-        let mut dir = Self::from_handle(handle, path, self.base_depth, target);
+        let mut dir = Self::from_handle(handle, path, self.base_depth, target, &self.links);
         (dir.is_new, dir.is_fully_selected) = (created.is_ok(), is_fully_selected);
         let replaces_attributes = is_fully_selected && target.rules.if_exists == IfExists::Replace;
         dir.attributes =
@@ -247,6 +267,16 @@ impl Dir {
         Ok(dir.init_existing())
     }
 
+    /// Defers the rename or deletion of the entry `name`. Returns false if too many are deferred.
+    fn defer(&self, name: &[u8], current_name: &[u8], kind: DeferredKind) -> bool {
+        self.target.deferred.add(
+            self.relative_path_of(name),
+            self.path.path_of(name),
+            current_name,
+            kind,
+        )
+    }
+
     /// Frees a name for a directory. The existing entry is kept under a visible name until everything is restored.
     fn displace(&self, name: &[u8]) -> rustix::io::Result<()> {
         if self.target.is_database_cluster || !self.target.in_place {
@@ -257,11 +287,7 @@ impl Dir {
         let text = &text[..text.floor_char_boundary(DISPLACED_NAME_MAX)];
         let displaced_name = [text.as_bytes(), b".before", &self.target.temporary_name()].concat();
         fs::renameat(self.fd(), name, self.fd(), &displaced_name[..])?;
-        if !self
-            .target
-            .deferred
-            .add(self, name, &displaced_name, DeferredKind::Displaced)
-        {
+        if !self.defer(name, &displaced_name, DeferredKind::Displaced) {
             self.report_attribute_problem(
                 name,
                 Some(format!(
@@ -350,9 +376,7 @@ impl Dir {
             Err(Errno::ISDIR)
                 if target.rules.delete
                     && !target.is_database_cluster
-                    && target
-                        .deferred
-                        .add(self, name, temporary, DeferredKind::Replacement(flags)) =>
+                    && self.defer(name, temporary, DeferredKind::Replacement(flags)) =>
             {
                 return Ok(temporary);
             }
@@ -373,78 +397,11 @@ impl Dir {
         Ok(name)
     }
 
-    /// Gives a complete file its final name. Then creates its other hard links and sets its inode flags. The flags come
-    /// last, because they could prevent the rename.
-    pub(super) fn commit(
-        self: &Arc<Self>,
-        file: BorrowedFd<'_>,
-        temporary: Option<&[u8]>,
-        name: &[u8],
-        attributes: &Attributes,
-    ) -> Result<()> {
-        let current_name = self
-            .rename_into_place(temporary, name, attributes.flags)
-            .map_err(|errno| self.entry_error("replace", name, errno))?;
-        self.remove_side_files(name);
-        if attributes.link.is_some() {
-            self.target
-                .links
-                .record_created(self, current_name, attributes, fs::fstat(file));
-        } else if current_name == name {
-            attributes.set_flags(file, &self.target);
-        }
-        Ok(())
-    }
-
     /// Removes an incomplete entry. A failure is only logged.
     pub(super) fn remove(&self, name: &[u8]) {
         if let Err(errno) = fs::unlinkat(self.fd(), name, AtFlags::empty()) {
             tracing::warn!(path = %shown(&self.path.path_of(name)), error = %errno, "cannot remove an incomplete file");
         }
-    }
-
-    /// Creates a symlink, FIFO or device.
-    pub(super) fn create_special(self: &Arc<Self>, entry: &Entry) -> Result<()> {
-        let temporary = self.target.may_replace.then(|| self.target.temporary_name());
-        let current_name = temporary.as_deref().unwrap_or(&entry.name);
-        let mode = Mode::RUSR | Mode::WUSR;
-        let (kind, device) = match &entry.kind {
-            EntryKind::Symlink { .. } => (FileType::Symlink, 0),
-            EntryKind::Fifo => (FileType::Fifo, 0),
-            EntryKind::CharDevice { rdev } => (FileType::CharacterDevice, *rdev),
-            EntryKind::BlockDevice { rdev } => (FileType::BlockDevice, *rdev),
-            EntryKind::File { .. } | EntryKind::Dir { .. } => {
-                return Err(self.entry_error("create", &entry.name, Errno::INVAL));
-            }
-        };
-        let created = match &entry.kind {
-            EntryKind::Symlink { target } => fs::symlinkat(&target[..], self.fd(), current_name),
-            _ => fs::mknodat(self.fd(), current_name, kind, mode, device),
-        };
-        created.map_err(|errno| self.entry_error("create", &entry.name, errno))?;
-        let attributes = Attributes::from(entry);
-        let current_name = attributes
-            .set_at(self.fd(), current_name, kind, &self.target)
-            .map(|attribute_problem| self.report_attribute_problem(&entry.name, attribute_problem))
-            .map_err(|errno| self.entry_error("set the attributes of", &entry.name, errno))
-            .and_then(|()| {
-                self.rename_into_place(temporary.as_deref(), &entry.name, 0)
-                    .map_err(|errno| self.entry_error("replace", &entry.name, errno))
-            })
-            .inspect_err(|_| self.remove(current_name))?;
-        let count = if kind == FileType::Symlink {
-            &self.target.counts.symlinks
-        } else {
-            &self.target.counts.others
-        };
-        count.fetch_add(1, Relaxed);
-        if attributes.link.is_some() {
-            let stat = fs::statat(self.fd(), current_name, AtFlags::SYMLINK_NOFOLLOW);
-            self.target
-                .links
-                .record_created(self, current_name, &attributes, stat);
-        }
-        Ok(())
     }
 
     /// Sets all attributes of an entry except its inode flags.
@@ -461,7 +418,7 @@ impl Dir {
         Ok(())
     }
 
-    fn report_attribute_problem(&self, name: &[u8], attribute_problem: Option<String>) {
+    pub(super) fn report_attribute_problem(&self, name: &[u8], attribute_problem: Option<String>) {
         if let Some(reason) = attribute_problem {
             self.target
                 .add_problem(self.path.path_of(name), ErrorKind::Io, reason);
@@ -482,7 +439,7 @@ impl Dir {
     /// it.
     pub(super) fn abandon_entry(&self, entry: &Entry, error: RestoreError) -> Result<()> {
         if let Some(key) = LinkKey::of(entry) {
-            self.target.links.record_failed(key);
+            self.links.record_failed(key);
         }
         self.report_or_abort(&entry.name, error)
     }
@@ -516,4 +473,25 @@ impl Drop for Dir {
             self.target.add_problem(self.path.path(), ErrorKind::Io, reason);
         }
     }
+}
+
+/// Deletes the temporary files of earlier restores from a directory, except for incomplete large files, whose names it
+/// returns. The target is locked, so none of those restores is still running.
+fn remove_leftovers(dir: &Dir) -> Vec<Vec<u8>> {
+    let own_prefix = dir.target.temporary_prefix();
+    let mut partials = Vec::new();
+    for name in leftovers::list_temporary(dir.fd())
+        .into_iter()
+        .filter(|name| !name.starts_with(own_prefix.as_bytes()))
+    {
+        // Only the temporary name of a large file has a suffix, which starts with `_`.
+        if name.contains(&b'_') && dir.defer(&name, &name, DeferredKind::Partial) {
+            partials.push(name);
+            continue;
+        }
+        tracing::info!(name = %crate::shown(&name), "removing a temporary file of an earlier restore");
+        // A file that cannot be deleted is harmless.
+        let _ = fs::unlinkat(dir.fd(), &name[..], AtFlags::empty());
+    }
+    partials
 }

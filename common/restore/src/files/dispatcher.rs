@@ -6,7 +6,7 @@
 use super::{
     content::{big_file::BigFile, existing::ExistingFile},
     dir::Dir,
-    metadata::{hard_links::LinkKey, privileges},
+    metadata::privileges,
     target::Target,
     worker::Task,
 };
@@ -16,6 +16,7 @@ use crate::{
         BATCH_BYTES, BATCH_DIRS, BATCH_FILES, DISPATCHED_BYTES, PART_CHUNK, REGION_BYTES, REGION_PART_CHUNKS,
         REWRITE_MIN,
     },
+    files::metadata::{link_groups::HardLinks, link_key::LinkKey},
     pool::Pool,
     read::{content::SegmentReader, file_segments, tree::memory_len, walk::Visitor},
 };
@@ -43,6 +44,7 @@ pub(super) fn batched_chunks(entry: &Entry) -> Option<&[ChunkRef]> {
 pub(super) struct Dispatcher<'p> {
     pool: &'p Pool<'p, Task>,
     target: Arc<Target>,
+    links: Arc<HardLinks<Dir>>,
     batch: Batch,
     /// Maximum number of directories in one batch.
     dirs_max: usize,
@@ -67,6 +69,7 @@ impl<'p> Dispatcher<'p> {
     pub(super) fn new(
         pool: &'p Pool<'p, Task>,
         target: &Arc<Target>,
+        links: &Arc<HardLinks<Dir>>,
         reader: &'p ChunkReader,
         tasks: usize,
     ) -> Self {
@@ -74,6 +77,7 @@ impl<'p> Dispatcher<'p> {
         Self {
             pool,
             target: Arc::clone(target),
+            links: Arc::clone(links),
             batch: Batch::default(),
             dirs_max,
             reader,
@@ -118,11 +122,11 @@ impl<'p> Dispatcher<'p> {
         let Some(entry) = privileges::strip_if_untrusted(dir, entry) else {
             return Ok(());
         };
-        if LinkKey::of(&entry).is_some() && !self.target.links.has_capacity() {
+        if LinkKey::of(&entry).is_some() && !self.links.has_capacity() {
             self.flush()?;
-            self.target.links.wait_for_capacity(|| self.pool.check())?;
+            self.links.wait_for_capacity(|| self.pool.check())?;
         }
-        let Some(entry) = self.target.links.link_or_queue(dir, entry) else {
+        let Some(entry) = self.links.link_or_queue(dir, entry) else {
             return Ok(());
         };
         if let Some(chunks) = batched_chunks(&entry).map(<[_]>::len) {
@@ -280,7 +284,7 @@ impl<'p> Dispatcher<'p> {
     pub(super) fn finish(&mut self, opener: &mut BlobOpener) -> Result<()> {
         loop {
             self.flush()?;
-            let retries = self.target.links.wait_for_pending(|| self.pool.check())?;
+            let retries = self.links.wait_for_pending(|| self.pool.check())?;
             if retries.is_empty() {
                 return Ok(());
             }

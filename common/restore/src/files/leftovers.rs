@@ -1,8 +1,7 @@
 //! Handles the temporary files of killed restores. The next in-place restore deletes those that it finds, and resumes
 //! the large ones.
 
-use super::{dir::Dir, metadata::deferred::DeferredKind};
-use rustix::fs::{self, AtFlags};
+use rustix::fs::{self};
 use std::{
     hash::{DefaultHasher, Hasher as _},
     os::fd::BorrowedFd,
@@ -12,27 +11,6 @@ use std::{
 pub(super) const PREFIX: &str = ".holdfast-";
 /// Length of a ULID as text.
 const ULID_LEN: usize = 26;
-
-/// Deletes the temporary files of earlier restores from a directory, except for incomplete large files, whose names it
-/// returns. The target is locked, so none of those restores is still running.
-pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
-    let own_prefix = dir.target.temporary_prefix();
-    let mut partials = Vec::new();
-    for name in list_temporary(dir.fd())
-        .into_iter()
-        .filter(|name| !name.starts_with(own_prefix.as_bytes()))
-    {
-        // Only the temporary name of a large file has a suffix, which starts with `_`.
-        if name.contains(&b'_') && dir.target.deferred.add(dir, &name, &name, DeferredKind::Partial) {
-            partials.push(name);
-            continue;
-        }
-        tracing::info!(name = %crate::shown(&name), "removing a temporary file of an earlier restore");
-        // A file that cannot be deleted is harmless.
-        let _ = fs::unlinkat(dir.fd(), &name[..], AtFlags::empty());
-    }
-    partials
-}
 
 /// Returns the suffix of a large file's temporary name: a hash of its final name. It is only a hint, because the
 /// content of a file found by it is compared before it is used.

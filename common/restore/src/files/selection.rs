@@ -3,9 +3,10 @@
 //! A *tree* is one of the paths that a snapshot backed up, with everything below it. The *target* is the directory that
 //! is restored to.
 
-use super::{Layout, RestoreOptions, side_files};
+use super::side_files;
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
+    files::options::{Layout, RestoreOptions},
     path::{join_path, names},
     pattern,
     read::{

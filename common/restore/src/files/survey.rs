@@ -9,7 +9,6 @@ pub use free_space::disk_space_of;
 pub(super) use free_space::{block_size, free_inodes};
 
 use super::{
-    RestoreOptions,
     content::{existing::ExistingFile, large::LargeFiles},
     lookup,
     metadata::{attributes::Attributes, owners::OwnerMap, unlocked::PROTECTION_FLAGS},
@@ -21,6 +20,7 @@ use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     bounds::{BATCH_DIRS, REWRITE_MIN},
     error::check_cancelled,
+    files::{options::RestoreOptions, target::RestoreLocation},
     path::{PathLink, shown},
     plan::{Conflict, DiskSpace, IfExists, Plan, Rules, Step},
     read::{
@@ -56,14 +56,6 @@ pub(super) struct Survey {
     pub(super) side_files: SideFiles,
     /// The number of new files without other hard links. Each needs an inode.
     pub(super) inodes: u64,
-}
-
-/// The location of the target, and whether it exists before the restore.
-pub(super) struct RestoreLocation<'s> {
-    pub(super) path: &'s [u8],
-    /// The target, or its nearest existing ancestor.
-    pub(super) nearest: OwnedFd,
-    pub(super) exists: bool,
 }
 
 /// An entry that will be written if the store has its content.

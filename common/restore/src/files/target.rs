@@ -6,12 +6,12 @@ use super::{
     content::large::LargeFiles,
     leftovers::PREFIX,
     lookup::StartTime,
-    metadata::{deferred::Deferred, hard_links::HardLinks, owners::OwnerMap},
+    metadata::{deferred::Deferred, owners::OwnerMap},
     side_files::SideFiles,
-    survey::RestoreLocation,
 };
 use crate::{
-    AllowedTargets, Progress, RestoreError, RestoreOptions, RestoreReport, Result,
+    AllowedTargets, Progress, RestoreError, RestoreReport, Result,
+    files::options::{Layout, RestoreOptions},
     plan::Rules,
     report::{Counts, ProblemList},
     target_dir,
@@ -92,8 +92,8 @@ impl Destination {
     }
 
     /// The directory's path, if `layout` restores the files to their original paths below it.
-    pub(super) fn original_path(&self, layout: &super::Layout) -> Option<&Path> {
-        let is_original = matches!(layout, super::Layout::Below(prefix) if self.is_at(prefix));
+    pub(super) fn original_path(&self, layout: &Layout) -> Option<&Path> {
+        let is_original = matches!(layout, Layout::Below(prefix) if self.is_at(prefix));
         (is_original && self.handle.is_none() && self.path.is_absolute()).then_some(&self.path)
     }
 
@@ -181,7 +181,7 @@ impl Destination {
 pub(super) struct Target {
     root: OwnedFd,
     pub(super) display_path: String,
-    /// Whether a database cluster is being restored, with [`super::Layout::Tree`].
+    /// Whether a database cluster is being restored, with [`Layout::Tree`].
     pub(super) is_database_cluster: bool,
     pub(super) rules: Rules,
     pub(super) start_time: StartTime,
@@ -199,8 +199,6 @@ pub(super) struct Target {
     pub(super) reuses_existing: bool,
     /// Whether the target has a default ACL, which new entries inherit.
     pub(super) has_default_acl: bool,
-    /// The files with several hard links.
-    pub(super) links: HardLinks,
     /// Only root may change owners and create devices.
     pub(super) is_root: bool,
     pub(super) uid: u32,
@@ -271,7 +269,7 @@ impl Target {
             in_place,
             reuses_existing: in_place && !trees_overlap,
             has_default_acl,
-            links: HardLinks::default(),
+
             is_root: uid.is_root(),
             uid: uid.as_raw(),
             gid: gid.as_raw(),
@@ -391,4 +389,12 @@ fn raise_file_limit() -> usize {
     soft_limit.map_or(usize::MAX, |soft_limit| {
         usize::try_from(soft_limit).unwrap_or(usize::MAX)
     })
+}
+
+/// The location of the target, and whether it exists before the restore.
+pub(super) struct RestoreLocation<'s> {
+    pub(super) path: &'s [u8],
+    /// The target, or its nearest existing ancestor.
+    pub(super) nearest: OwnedFd,
+    pub(super) exists: bool,
 }

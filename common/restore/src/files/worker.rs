@@ -1,17 +1,13 @@
 //! The worker threads of a restore, which fetch, decrypt and write file content.
 
 use super::{
-    content::{
-        big_file::BigFile,
-        direct::{Staging, write_all_at},
-        existing::ExistingFile,
-        sparse::data_ranges,
-    },
+    content::{big_file::BigFile, direct::write_all_at, existing::ExistingFile, sparse::data_ranges},
     dir::Dir,
     metadata::attributes::Attributes,
 };
 use crate::{
     ChunkReader, Fetched, Result,
+    files::content::staging::Staging,
     pool::Pool,
     read::content::{PartsCache, SegmentReader},
 };

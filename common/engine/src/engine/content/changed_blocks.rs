@@ -5,8 +5,8 @@
 use super::{
     cutter::Cutter,
     patch::{blocks_within, indexes},
-    stream::{StreamOptions, fill_exactly},
 };
+use crate::engine::content::stream_input::{StreamOptions, fill_exactly};
 use holdfast_core::{Result, fault, limits::SEGMENT_LEN};
 use holdfast_repo::{EntryKind, delta::BLOCK_LEN};
 use std::{io::Read, sync::atomic::Ordering};

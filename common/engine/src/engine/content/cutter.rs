@@ -1,14 +1,15 @@
 //! Splits a large file or a stream into pieces, which are runs of consecutive chunks, and distributes them to the
 //! workers.
 
-use super::{
-    density::Probe,
-    large_file::{Draft, LargeFile},
-    old_file::OldFile,
-    piece::Piece,
-    store_chunk::Sink,
+use super::{density::Probe, old_file::OldFile, store_chunk::Sink};
+use crate::engine::{
+    shared::Shared,
+    state::{
+        file_assembly::Draft,
+        large_file::{LargeFile, Piece},
+    },
+    stats::add,
 };
-use crate::engine::{Shared, stats::add};
 use holdfast_core::{Result, limits::CHUNK_MAX};
 use holdfast_repo::{Segment, Strategy};
 use std::{

@@ -6,24 +6,24 @@
 
 use super::store_chunk::Sink;
 use crate::engine::{
-    Shared,
-    inspect::attributes::{LargeXattrUsage, hard_link},
-    queue::Task,
+    inspect::attributes::hard_link,
+    shared::Shared,
+    state::{
+        hard_links::{HardLinkTracker, LinkKey, LinkState, TrackedFile, WaitingLink},
+        queue::Task,
+        tree::Section,
+        xattr_usage::LargeXattrUsage,
+    },
     stats::add,
-    walk::section::Section,
 };
 use holdfast_core::Result;
-use holdfast_repo::{Entry, HardLink};
-use parking_lot::Mutex;
+use holdfast_repo::Entry;
 use rustix::fs::Stat;
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 /// Maximum number of files that are tracked until their other links are found, which takes a few MiB. Further files are
 /// read once per link.
 const FILES_MAX: usize = 8 * 1024;
-
-/// Identifies a file on this host: its device and link count, and its inode number.
-pub(super) type LinkKey = (HardLink, u64);
 
 /// The action for one link to a file.
 pub(crate) enum LinkAction {
@@ -33,30 +33,6 @@ pub(crate) enum LinkAction {
     Wait,
     /// Use this entry, which was read through another link.
     Reuse(Entry),
-}
-
-/// The large files with several hard links that the run has found.
-#[derive(Default)]
-pub(crate) struct HardLinkTracker(Mutex<HashMap<LinkKey, TrackedFile>>);
-
-struct TrackedFile {
-    /// The number of links that have not been found yet.
-    remaining_links: u64,
-    state: State,
-}
-
-enum State {
-    /// The file is being read, and these links wait for it. Their number is bounded by the slots of the open sections,
-    /// which stay open until the slots are filled.
-    Reading(Vec<WaitingLink>),
-    Read(Entry),
-}
-
-struct WaitingLink {
-    section: Arc<Section>,
-    index: u32,
-    name: Vec<u8>,
-    observed: Entry,
 }
 
 impl HardLinkTracker {
@@ -83,7 +59,7 @@ impl HardLinkTracker {
                 return LinkAction::Read(None);
             }
             let remaining_links = link.names - 1;
-            let state = State::Reading(Vec::new());
+            let state = LinkState::Reading(Vec::new());
             files.insert(
                 key,
                 TrackedFile {
@@ -95,7 +71,7 @@ impl HardLinkTracker {
         };
         file.remaining_links = file.remaining_links.saturating_sub(1);
         match &mut file.state {
-            State::Reading(waiting) => {
+            LinkState::Reading(waiting) => {
                 let (section, name) = (Arc::clone(section), observed.name.clone());
                 waiting.push(WaitingLink {
                     section,
@@ -105,7 +81,7 @@ impl HardLinkTracker {
                 });
                 LinkAction::Wait
             }
-            State::Read(read_entry) if is_unchanged(read_entry, &observed) => {
+            LinkState::Read(read_entry) if is_unchanged(read_entry, &observed) => {
                 let read_entry = Entry {
                     name: observed.name,
                     ..read_entry.clone()
@@ -115,7 +91,7 @@ impl HardLinkTracker {
                 }
                 LinkAction::Reuse(read_entry)
             }
-            State::Read(_) => LinkAction::Read(None),
+            LinkState::Read(_) => LinkAction::Read(None),
         }
     }
 
@@ -136,7 +112,7 @@ impl HardLinkTracker {
             let is_remembered =
                 |entry: &&Entry| file.remaining_links > 0 && LargeXattrUsage::counted_len(entry) == 0;
             if let Some(entry) = entry.filter(is_remembered) {
-                let (remaining_links, state) = (file.remaining_links, State::Read(entry.clone()));
+                let (remaining_links, state) = (file.remaining_links, LinkState::Read(entry.clone()));
                 files.insert(
                     key,
                     TrackedFile {
@@ -146,8 +122,8 @@ impl HardLinkTracker {
                 );
             }
             match file.state {
-                State::Reading(waiting) => waiting,
-                State::Read(_) => Vec::new(),
+                LinkState::Reading(waiting) => waiting,
+                LinkState::Read(_) => Vec::new(),
             }
         };
         for WaitingLink {

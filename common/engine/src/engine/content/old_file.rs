@@ -2,26 +2,13 @@
 //! are in memory.
 
 use super::store_chunk::Sink;
-use crate::engine::{Shared, content::store_chunk::is_damaged_node};
+use crate::engine::{content::store_chunk::is_damaged_node, shared::Shared, state::large_file::OldSegment};
 use holdfast_core::{ChunkId, Result, limits};
 use holdfast_repo::{Content, FileNode, Node, Segment};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The number of segments before the current offset that stay in memory, because content may have moved.
 const LOOKBACK_SEGMENTS: usize = 16;
-
-/// A segment of the previous version, with its offset.
-#[derive(Debug, Clone)]
-pub(crate) struct OldSegment {
-    pub offset: u64,
-    pub segment: Arc<Segment>,
-}
-
-impl OldSegment {
-    fn end(&self) -> u64 {
-        self.offset.saturating_add(self.segment.len())
-    }
-}
 
 /// A forward cursor over the segments of the previous version.
 pub(super) struct OldFile {

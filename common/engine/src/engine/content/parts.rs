@@ -7,9 +7,9 @@
 use super::{
     density::Method,
     store_chunk::Sink,
-    stream::{StreamOptions, StreamWriter, file_entry},
+    stream::{StreamWriter, file_entry},
 };
-use crate::engine::{Shared, walk::section::Section};
+use crate::engine::{content::stream_input::StreamOptions, shared::Shared, state::tree::Section};
 use holdfast_core::{ChunkId, Fault, Result, fault};
 use holdfast_repo::{Content, Entry, EntryKind, FileNode, Kind, Link, Links, Node, NodeDraft, Strategy};
 use parking_lot::Mutex;

@@ -6,11 +6,15 @@
 
 use super::{
     cutter::Cutter,
-    large_file::{Draft, DraftPart},
-    old_file::OldSegment,
     piece::{cached_signature, is_stored, plan_delta},
 };
-use crate::engine::stats::add;
+use crate::engine::{
+    state::{
+        file_assembly::{Draft, DraftPart},
+        large_file::OldSegment,
+    },
+    stats::add,
+};
 use holdfast_core::{Result, fault, limits::SEGMENT_LEN};
 use holdfast_repo::{
     Extent, Segment,

@@ -5,43 +5,24 @@
 //! *delta*: ranges of old chunks plus new bytes. The changes are located with the old segment's cached *signature*, a
 //! list of block hashes, so the old bytes are not needed.
 
-use super::{
-    large_file::{Draft, DraftPart, LargeFile},
-    old_file::OldSegment,
-    store_chunk::Sink,
+use super::store_chunk::Sink;
+use crate::engine::{
+    shared::Shared,
+    state::{
+        file_assembly::{Draft, DraftPart},
+        large_file::{OldSegment, Piece},
+    },
 };
-use crate::engine::Shared;
 use holdfast_core::{ChunkId, Result, limits::SEGMENT_EXTENTS_MAX};
 use holdfast_repo::{
     ChunkRef, Segment, Strategy,
     delta::{self, Part, Signature},
 };
-use std::{
-    collections::HashMap,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{collections::HashMap, sync::atomic::Ordering};
 
 /// Maximum number of chunks in a segment of a database. Databases are backed up often, and each backup can add a chunk
 /// that every restore must fetch. A lower limit makes restores faster, but stores whole segments again more often.
 const DATABASE_CHUNKS_MAX: usize = 12;
-
-/// A run of consecutive segments of a large file, held in memory.
-pub(crate) struct Piece {
-    pub file: Arc<LargeFile>,
-    pub number: u32,
-    /// The piece's offset in the file.
-    pub offset: u64,
-    pub bytes: Vec<u8>,
-    /// The length of each segment in `bytes`.
-    pub lens: Vec<u32>,
-    pub strategy: Strategy,
-    /// The segments at or near this offset in the previous version.
-    pub old: Vec<OldSegment>,
-    /// Whether signatures of the segments are kept for deltas against the next version.
-    pub keeps_signatures: bool,
-    /// Whether the file belongs to a database, whose segments may use fewer chunks.
-    pub is_database: bool,
-}
 
 /// The result of comparing a segment with the previous version.
 enum Comparison {
@@ -52,11 +33,6 @@ enum Comparison {
 }
 
 impl Piece {
-    /// The size of the piece in bytes.
-    pub fn len(&self) -> usize {
-        self.bytes.len()
-    }
-
     /// Deduplicates or stores the segments. The last piece finishes the file.
     pub fn store(mut self, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let bytes = std::mem::take(&mut self.bytes);

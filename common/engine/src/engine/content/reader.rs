@@ -5,196 +5,55 @@
 use super::{
     changed_pages::{self, ChangedPageReader},
     cutter::{Cutter, read_into},
-    database,
     density::{Method, Probe},
-    hard_links::{LinkAction, LinkKey, fill_from_link},
-    large_file::LargeFile,
     old_file::OldFile,
     store_chunk::Sink,
 };
 use crate::{
     engine::{
-        Shared,
         inspect::{
             attributes::{FileAttributes, Handle},
             holes,
-            leased_files::schedule_retry,
         },
-        live,
-        stats::add,
-        walk::{
-            directory::Directory,
-            entries::{entry_after_read, entry_from_stat, mtime},
-            section::Section,
+        shared::Shared,
+        state::{
+            hard_links::LinkKey,
+            large_file::LargeFile,
+            tree::{Directory, Section},
         },
+        walk::entries::{entry_after_read, is_sparse, mtime},
     },
-    selection::{
-        open_beneath,
-        paged::{ChecksumResult, PagedFile},
-    },
+    selection::paged::{ChecksumResult, PagedFile},
     settled_stat::{SettledStat, is_changed},
 };
-use holdfast_core::{Result, fault, limits::SEGMENT_LEN};
+use holdfast_core::{Result, limits::SEGMENT_LEN};
 use holdfast_repo::{Content, Entry, EntryKind, Strategy};
-use holdfast_restore::sqlite;
 use rustix::{
-    fs::{FileType, OFlags, SeekFrom, Stat},
+    fs::{SeekFrom, Stat},
     io::Errno,
 };
 use std::{
-    ffi::OsStr,
-    os::{
-        fd::{AsFd as _, OwnedFd},
-        unix::ffi::OsStrExt as _,
-    },
-    path::PathBuf,
+    os::fd::{AsFd as _, OwnedFd},
     sync::Arc,
-    time::Instant,
 };
 
 /// How many times a file is read again if it changes during the read.
 pub(crate) const REREADS_MAX: usize = 2;
-/// Minimum file size at which a file's magic number can select fixed-size segments.
-const FIXED_SEGMENTS_MIN_SIZE: u64 = 64 << 20;
 /// Minimum file size for keeping signatures. A smaller file is stored again about as fast as a delta is computed.
 const SIGNATURES_MIN_SIZE: u64 = 1 << 20;
-/// The problem that is reported for a file whose kernel file lease is never released.
-const LEASE_NOT_RELEASED: &str = "a file server (Samba, NFS) did not release a client's lease on it; check whether that client is still connected";
-
-/// Reads the file at `index` of a section and dispatches its pieces.
-///
-/// If another process holds a kernel lease on the file, the read may be deferred. On such a retry, `leased_since` is
-/// the time of the first attempt.
-pub(crate) fn read_large(
-    shared: &Shared,
-    sink: &mut Sink,
-    section: &Arc<Section>,
-    index: u32,
-    leased_since: Option<Instant>,
-) -> Result<()> {
-    let Some(listed) = section.entry(index) else {
-        return Err(fault::internal("a file has no entry"));
-    };
-    let (root_index, path_in_root) = section.locate(index, &listed.name);
-    let root = &shared.settings.selection.roots[root_index];
-    let path = match &root.file {
-        // The backup root is itself a file, and `root.dir` is its parent directory.
-        Some(name) if section.directory.is_top() => PathBuf::from(OsStr::from_bytes(name)),
-        _ => path_in_root,
-    };
-    if section.directory.is_top() && live::is_side_file_root(shared, root_index) {
-        section.fill(index, None);
-        return section.part_done(shared, sink);
-    }
-    if section.directory.is_top()
-        && shared.live.is_second_pass
-        && root.first_pass.has(&path)
-        && let Some(tree) = shared.settings.parent.iter().find(|tree| tree.path == root.path)
-    {
-        add(&shared.stats.files, 1);
-        add(&shared.stats.bytes, tree.entry.size());
-        section.fill(index, Some(tree.entry.clone()));
-        return section.part_done(shared, sink);
-    }
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK;
-    let open = |flags| open_beneath(&root.dir, &path, flags);
-    let opened = shared.access_times.open(listed.uid, flags, open);
-    let opened = opened.and_then(|fd| Ok((rustix::fs::fstat(&fd)?, fd)));
-    let (stat, fd) = match opened {
-        Ok((stat, fd)) if FileType::from_raw_mode(stat.st_mode).is_file() => (stat, fd),
-        // The file was deleted, or replaced by another file type, after it was listed.
-        Ok(_) | Err(rustix::io::Errno::NOENT) => {
-            add(&shared.stats.files_vanished, 1);
-            section.fill(index, None);
-            return section.part_done(shared, sink);
-        }
-        Err(Errno::AGAIN) if schedule_retry(shared, section, index, leased_since) => return Ok(()),
-        Err(error) => {
-            let reason = if error == Errno::AGAIN {
-                LEASE_NOT_RELEASED.into()
-            } else {
-                error.to_string()
-            };
-            section.directory.report_omitted(shared, &path, &reason);
-            section.fill(index, None);
-            return section.part_done(shared, sink);
-        }
-    };
-    let kind = EntryKind::File {
-        size: stat.st_size as u64,
-        strategy: Strategy::default(),
-        content: Content::Inline(Vec::new()),
-    };
-    let observed = entry_from_stat(listed.name.clone(), &stat, kind);
-    let is_database = live::merges_databases(shared, &root.rules) && sqlite::starts_with(&fd, sqlite::HEADER);
-    let action = match is_database {
-        // Each name of a database has its own side files.
-        true => LinkAction::Read(None),
-        false => shared
-            .hard_links
-            .action_for(shared, &stat, section, index, observed),
-    };
-    let link = match action {
-        LinkAction::Read(link) => link,
-        LinkAction::Wait => return Ok(()),
-        LinkAction::Reuse(entry) => return fill_from_link(shared, sink, section, index, entry),
-    };
-    let relation = root.rules.relation(&path);
-    let strategy = match &relation {
-        Some(_) => Strategy::Fixed,
-        // WAL never repeats, so chunking it by content and compressing it harder would only take CPU time.
-        None if root.rules.is_wal_segment(&listed.name) => Strategy::Fixed,
-        None => choose_strategy(&listed, &fd, &stat),
-    };
-    let options = ReadOptions {
-        strategy,
-        is_live: root.rules.is_live(),
-        method: Method::of_file(&root.rules, &listed.name),
-        relation,
-    };
-    let reader = FileReader {
-        shared,
-        section,
-        index,
-        link,
-        listed: &listed,
-        fd: &fd,
-        options: &options,
-    };
-    let result = match is_database {
-        true => database::read(&reader, sink, root, &path),
-        false => reader.read_until_stable(sink),
-    };
-    match result {
-        Ok(()) => Ok(()),
-        Err(error) => {
-            let Some(source) = error.io_error() else {
-                return Err(error);
-            };
-            if let Some(key) = link {
-                shared.hard_links.finish_file(shared, sink, key, None)?;
-            }
-            section
-                .directory
-                .report_omitted(shared, &path, &source.to_string());
-            section.fill(index, None);
-            section.part_done(shared, sink)
-        }
-    }
-}
 
 /// An open file, and the slot for its finished entry.
 pub(super) struct FileReader<'r> {
     pub shared: &'r Shared,
-    section: &'r Arc<Section>,
-    index: u32,
+    pub section: &'r Arc<Section>,
+    pub index: u32,
     /// Set if other hard links to the file reuse this entry.
-    link: Option<LinkKey>,
+    pub link: Option<LinkKey>,
     /// Until the file is read, its entry holds the content from the parent snapshot. With a read plan, it also holds the
     /// inode number and the modification time from there.
-    listed: &'r Entry,
+    pub listed: &'r Entry,
     pub fd: &'r OwnedFd,
-    options: &'r ReadOptions<'r>,
+    pub options: &'r ReadOptions<'r>,
 }
 
 /// The result of one pass over a file. Its pieces may still be in flight, but they complete the file only if the
@@ -214,18 +73,18 @@ pub(super) struct Reading {
 }
 
 /// How a file is read.
-struct ReadOptions<'r> {
-    strategy: Strategy,
+pub(super) struct ReadOptions<'r> {
+    pub strategy: Strategy,
     /// The file is expected to change, as in a running PostgreSQL cluster or a Git repository, so it is read only once.
-    is_live: bool,
-    method: Method,
+    pub is_live: bool,
+    pub method: Method,
     /// Set for relation files, which consist of pages.
-    relation: Option<Box<dyn PagedFile + 'r>>,
+    pub relation: Option<Box<dyn PagedFile + 'r>>,
 }
 
 impl FileReader<'_> {
     /// Reads the file, and repeats that a bounded number of times if it changed during the read.
-    fn read_until_stable(&self, sink: &mut Sink) -> Result<()> {
+    pub fn read_until_stable(&self, sink: &mut Sink) -> Result<()> {
         let (is_live, mut attempt) = (self.options.is_live, 0);
         loop {
             let before = if is_live {
@@ -439,73 +298,5 @@ impl FilePass<'_> {
             }
         }
         Ok(false)
-    }
-}
-
-/// Whether the file occupies less space than its length.
-pub(crate) fn is_sparse(stat: &Stat) -> bool {
-    (stat.st_blocks as u64).saturating_mul(512) < stat.st_size as u64
-}
-
-/// Chooses the chunking strategy. A file that had fixed-size segments keeps them; any other is judged by its size and
-/// first bytes.
-fn choose_strategy(listed: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
-    if let EntryKind::File {
-        strategy: Strategy::Fixed,
-        ..
-    } = listed.kind
-    {
-        return Strategy::Fixed;
-    }
-    if (stat.st_size as u64) < FIXED_SEGMENTS_MIN_SIZE {
-        return Strategy::ContentDefined;
-    }
-    let mut head = [0; 1024];
-    match rustix::io::pread(fd, &mut head, 0) {
-        Ok(len) if is_rewritten_in_place(&head[..len]) => Strategy::Fixed,
-        Ok(len) if is_image_like(stat.st_size as u64, &head[..len]) => Strategy::Fixed,
-        _ => Strategy::ContentDefined,
-    }
-}
-
-/// Whether the first bytes identify a format whose blocks are rewritten in place: a disk image or an embedded database.
-fn is_rewritten_in_place(head: &[u8]) -> bool {
-    let has_magic =
-        |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
-    has_magic(0, sqlite::HEADER)
-        || has_magic(0, b"QFI\xfb") // qcow2
-        || has_magic(0, b"KDMV") // VMDK
-        || has_magic(0x40, b"\x7f\x10\xda\xbe") // VDI
-        || has_magic(0, b"vhdxfile")
-        || has_magic(512, b"EFI PART") // raw disk, GPT
-        || (has_magic(510, b"\x55\xaa") && head.len() == 1024) // raw disk, MBR
-}
-
-/// Whether a file looks like a raw image or a tablespace. These have no magic number, but they start with binary data
-/// and their length is a multiple of 1 MiB, which is rare for files that grow by appending.
-fn is_image_like(len: u64, head: &[u8]) -> bool {
-    // These control characters do not occur in text.
-    len.is_multiple_of(1 << 20) && head.iter().any(|byte| matches!(byte, 0..9 | 14..27))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_images_and_databases_use_fixed_segments() {
-        let mut disk = vec![0; 1024];
-        disk[510] = 0x55;
-        disk[511] = 0xaa;
-        assert!(is_rewritten_in_place(&disk));
-        assert!(is_rewritten_in_place(b"SQLite format 3\0 and so on"));
-        assert!(!is_rewritten_in_place(b"just text"));
-        assert!(!is_rewritten_in_place(b""));
-        assert!(is_image_like(64 << 20, &[0; 1024]));
-        assert!(!is_image_like((64 << 20) + 512, &[0; 1024]));
-        assert!(!is_image_like(
-            64 << 20,
-            "one line of text\n\tand another\r\n".as_bytes()
-        ));
     }
 }

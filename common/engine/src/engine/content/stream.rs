@@ -8,17 +8,24 @@ use super::{
     changed_pages::audit_segment,
     cutter::Cutter,
     density::{Method, Probe},
-    large_file::LargeFile,
     old_file::OldFile,
     store_chunk::Sink,
 };
 use crate::{
-    engine::{Shared, stats::add, walk::section::Section},
-    selection::{ROOTS_MAX, paged::PagedFile},
+    engine::{
+        content::stream_input::{StreamOptions, fill, fill_exactly},
+        shared::Shared,
+        state::{
+            large_file::{LargeFile, PendingFile, PendingStream, StreamState},
+            tree::Section,
+        },
+        stats::add,
+    },
+    selection::ROOTS_MAX,
 };
 use holdfast_core::{ChunkId, Clock as _, Result, SystemClock, fault, limits::SEGMENT_LEN};
-use holdfast_repo::{Content, DirBuilder, Entry, EntryKind, RootTree, Strategy, Timestamp, VaultKeys};
-use std::{io::Read, path::Path, sync::Arc, time::Duration};
+use holdfast_repo::{Content, DirBuilder, Entry, EntryKind, Strategy, Timestamp, VaultKeys};
+use std::{io::Read, sync::Arc, time::Duration};
 
 /// How often a producer checks whether other workers have stored the last pieces of a file.
 const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -36,53 +43,6 @@ pub struct StreamWriter<'w> {
     pub(crate) top: Arc<Section>,
 }
 
-/// A stream whose pieces other workers may still be storing.
-pub(crate) struct PendingStream {
-    path: String,
-    state: State,
-}
-
-/// A file that was read, but whose pieces other workers may still be storing.
-pub(crate) struct PendingFile(Arc<Section>);
-
-/// How one file is read from a stream.
-pub(crate) struct StreamOptions<'o> {
-    /// The file's path, for messages.
-    pub path: &'o str,
-    /// The file's size, if it is known in advance.
-    pub size: Option<u64>,
-    /// The file's entry in the previous snapshot.
-    pub previous: Option<&'o Entry>,
-    pub method: Method,
-    /// Set for a relation file, which consists of pages.
-    pub relation: Option<Box<dyn PagedFile + 'o>>,
-}
-
-impl PendingFile {
-    fn take_entry(&self) -> Option<Entry> {
-        self.0.take_finished().and_then(|mut entries| entries.pop()?)
-    }
-}
-
-enum State {
-    Reading(PendingFile),
-    Stored(Box<Entry>),
-}
-
-impl PendingStream {
-    pub fn finish(self) -> Result<RootTree> {
-        let entry = match self.state {
-            State::Reading(file) => file.take_entry(),
-            State::Stored(entry) => Some(*entry),
-        };
-        let entry = entry.ok_or_else(|| fault::internal(format!("stream {} is incomplete", self.path)))?;
-        Ok(RootTree {
-            path: self.path.into_bytes(),
-            entry,
-        })
-    }
-}
-
 impl StreamWriter<'_> {
     /// Stores `input` as a file at the absolute `path`, readable only by the agent's user.
     ///
@@ -94,7 +54,7 @@ impl StreamWriter<'_> {
         let shared = self.shared;
         let file = self.pending_file();
         // Register the stream first, so that the run fails if the producer ignores an error.
-        self.register(path, State::Reading(PendingFile(Arc::clone(&file.0))))?;
+        self.register(path, StreamState::Reading(PendingFile(Arc::clone(&file.0))))?;
         let mut trees = shared.settings.parent.iter();
         let options = StreamOptions {
             path,
@@ -270,10 +230,10 @@ impl StreamWriter<'_> {
 
     /// Adds a tree whose chunks and nodes have been stored.
     pub fn add_tree(&self, path: &str, entry: Entry) -> Result<()> {
-        self.register(path, State::Stored(Box::new(entry)))
+        self.register(path, StreamState::Stored(Box::new(entry)))
     }
 
-    fn register(&self, path: &str, state: State) -> Result<()> {
+    fn register(&self, path: &str, state: StreamState) -> Result<()> {
         let mut streams = self.shared.streams.lock();
         if streams.len() == ROOTS_MAX || streams.iter().any(|stream| stream.path == path) {
             return Err(fault::invalid(format!(
@@ -286,44 +246,6 @@ impl StreamWriter<'_> {
         });
         Ok(())
     }
-}
-
-/// Reads from `input` until `bytes` has `wanted` bytes, observing the rate limit. Returns whether the input ended.
-fn fill(
-    shared: &Shared,
-    path: &str,
-    input: &mut dyn Read,
-    bytes: &mut Vec<u8>,
-    wanted: usize,
-) -> Result<bool> {
-    bytes.reserve_exact(wanted.saturating_sub(bytes.len()));
-    while bytes.len() < wanted {
-        let limit = shared.settings.limits.read.piece(wanted - bytes.len());
-        let read = input.take(limit as u64).read_to_end(bytes);
-        shared.check_cancelled()?;
-        let len = read.map_err(fault::io_at("read", Path::new(path)))?;
-        shared.throttle_read(len);
-        if len < limit {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// As [`fill`], but fails if the input ends early.
-pub(super) fn fill_exactly(
-    shared: &Shared,
-    path: &str,
-    input: &mut dyn Read,
-    bytes: &mut Vec<u8>,
-    wanted: usize,
-) -> Result<()> {
-    if fill(shared, path, input, bytes, wanted)? {
-        return Err(fault::io_at("read", Path::new(path))(
-            std::io::ErrorKind::UnexpectedEof,
-        ));
-    }
-    Ok(())
 }
 
 pub(crate) fn whole_seconds(secs: i64) -> Timestamp {

@@ -7,7 +7,6 @@
 mod databases;
 
 use super::{
-    directory::{Directory, Slot},
     entries::{ctime, entry_from_stat, file_kind, mtime},
     left_out::{self, mount_point_entry},
     listing::{IS_DIR, KIND_UNKNOWN},
@@ -16,15 +15,19 @@ use super::{
 };
 use crate::{
     engine::{
-        Shared,
         content::{density::Method, store_chunk::Sink},
         inspect::attributes::{FileAttributes, Handle, reuse_attributes},
         live,
+        shared::Shared,
+        state::{
+            dir_assembly::Slot,
+            tree::{Directory, NO_NODE, Section},
+        },
         stats::add,
     },
     selection::{Absent, EntryAction, Rules, open_beneath},
 };
-use holdfast_core::{ChunkId, Names, Result, count_of, limits};
+use holdfast_core::{Names, Result, count_of, limits};
 use holdfast_repo::{Content, Entry, EntryKind, Timestamp};
 use rustix::fs::{AtFlags, FileType, OFlags, Stat};
 use std::{
@@ -35,10 +38,8 @@ use std::{
         unix::ffi::OsStrExt as _,
     },
     path::{Path, PathBuf},
+    sync::Arc,
 };
-
-/// Placeholder for the node of a directory that is not in the parent snapshot.
-pub(super) const NO_NODE: ChunkId = ChunkId([0; 32]);
 
 /// Classifies the names of one section of a directory.
 pub(super) struct Classifier<'c> {
@@ -540,4 +541,25 @@ fn unmounted_file_count(previous: &Entry, stat: &Stat) -> u64 {
 /// Returns the kind of a directory that is stored without content, because it is skipped or unreadable.
 fn empty_dir(shared: &Shared) -> EntryKind {
     shared.empty_dir.clone()
+}
+
+impl Directory {
+    /// Classifies a range of names as one section and queues its tasks. The section is empty if the directory could not
+    /// be opened.
+    pub fn start_section(
+        self: &Arc<Self>,
+        shared: &Shared,
+        sink: &mut Sink,
+        number: usize,
+        dir: Option<&OwnedFd>,
+        names: &Names,
+        range: Range<usize>,
+    ) -> Result<()> {
+        let section = Section::new(self, number);
+        let (slots, tasks) = match dir {
+            Some(dir) => Classifier::new(shared, self, dir).classify(sink, names, range)?,
+            None => (Vec::new(), SectionTasks::default()),
+        };
+        section.start(shared, sink, slots, tasks)
+    }
 }

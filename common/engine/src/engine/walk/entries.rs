@@ -1,6 +1,5 @@
 //! Builds snapshot entries from the results of `stat`.
 
-use crate::engine::content::reader::is_sparse;
 use holdfast_repo::{Content, Entry, EntryKind, Timestamp};
 use rustix::fs::{FileType, Stat};
 
@@ -73,4 +72,9 @@ pub(crate) fn entry_from_stat(name: Vec<u8>, stat: &Stat, kind: EntryKind) -> En
         kind,
         attributes: None,
     }
+}
+
+/// Whether the file occupies less space than its length.
+pub(crate) fn is_sparse(stat: &Stat) -> bool {
+    (stat.st_blocks as u64).saturating_mul(512) < stat.st_size as u64
 }

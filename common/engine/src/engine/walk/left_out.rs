@@ -1,47 +1,13 @@
 //! Handles directories that are skipped on purpose. They are stored without content and marked with the reason, and
 //! skipped mount points are reported.
 
-use super::directory::Directory;
-use crate::engine::{Shared, stats::add};
-use holdfast_core::limits::LISTED_LEFT_OUT_MAX;
-use holdfast_proto::v1::Problem;
+use crate::engine::{shared::Shared, state::tree::Directory, stats::add};
 use holdfast_repo::{Attributes, Entry, EntryKind, LeftOut, Timestamp};
-use parking_lot::Mutex;
 use rustix::{
     fs::{AtFlags, FileType, StatxFlags, StatxTimestamp, makedev, statx},
     io::Errno,
 };
-use std::{collections::BTreeSet, os::fd::OwnedFd, path::Path};
-
-/// The first skipped mount points in path order, and the number of those that did not fit in the list.
-#[derive(Default)]
-pub(crate) struct SkippedMounts(Mutex<(BTreeSet<Vec<u8>>, u64)>);
-
-impl SkippedMounts {
-    fn add(&self, path: Vec<u8>) {
-        let mut listed = self.0.lock();
-        let (paths, more) = &mut *listed;
-        paths.insert(path);
-        // Reserve the last position for the "and N more" line.
-        if paths.len() >= LISTED_LEFT_OUT_MAX {
-            paths.pop_last();
-            *more += 1;
-        }
-    }
-
-    /// Takes the list in the form that is shown to users.
-    pub fn take(&self) -> Vec<Problem> {
-        let (paths, more) = std::mem::take(&mut *self.0.lock());
-        let more = (more > 0).then(|| format!("and {more} more").into_bytes());
-        let paths = paths.into_iter().chain(more);
-        paths
-            .map(|path| Problem {
-                path: path.into(),
-                reason: "another file system is mounted there, and cross_mounts is off".into(),
-            })
-            .collect()
-    }
-}
+use std::{os::fd::OwnedFd, path::Path};
 
 /// Turns the entry of a skipped directory into an empty directory that is marked with the reason.
 pub(super) fn skipped_dir_entry(
@@ -118,23 +84,5 @@ fn placeholder_entry(name: &[u8]) -> Entry {
         is_sparse: false,
         kind: EntryKind::Fifo,
         attributes: None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mounts_beyond_the_limit_are_only_counted() {
-        let mounts = SkippedMounts::default();
-        let last = LISTED_LEFT_OUT_MAX + 4;
-        (0..=last)
-            .rev()
-            .for_each(|n| mounts.add(format!("/{n:03}").into()));
-        let listed = mounts.take();
-        assert_eq!(listed.len(), LISTED_LEFT_OUT_MAX);
-        assert_eq!(listed[0].path, &b"/000"[..]);
-        assert_eq!(listed[LISTED_LEFT_OUT_MAX - 1].path, &b"and 6 more"[..]);
     }
 }

@@ -1,21 +1,14 @@
 //! Lists the names in a directory. A directory whose names do not all fit in memory is listed in several passes.
 
-use super::directory::Directory;
-use crate::engine::Shared;
+use crate::engine::{shared::Shared, state::tree::Directory};
 use holdfast_core::Names;
 use rustix::fs::{Dir, FileType};
 use std::{
     ffi::OsStr,
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::Ordering,
 };
 
-/// Maximum bytes of names that all open directories hold together, about two million short names. A directory takes at
-/// most half of the remainder, to leave memory for its subdirectories.
-pub(crate) const NAME_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The bytes of names that a directory may always hold, so that it can make progress.
 const NAME_BYTES_MIN: usize = 128 * 1024;
 /// A worker reuses its name buffer for the next directory if it is no larger than this.
@@ -27,37 +20,6 @@ pub(super) const KIND_UNKNOWN: u8 = 0;
 pub(super) const IS_DIR: u8 = 1;
 /// Tag of any other file type.
 pub(super) const NOT_DIR: u8 = 2;
-
-/// The total bytes of names that listings hold in memory.
-#[derive(Default)]
-pub(crate) struct NameMemoryUsage(Arc<AtomicUsize>);
-
-/// Some or all names of a directory that is too large for one section. Its sections share the listing.
-pub(super) struct Listing {
-    pub names: Names,
-    counted_bytes: usize,
-    usage: Arc<AtomicUsize>,
-}
-
-impl Drop for Listing {
-    fn drop(&mut self) {
-        self.usage.fetch_sub(self.counted_bytes, Ordering::Relaxed);
-    }
-}
-
-impl Listing {
-    /// Wraps the names, and counts their memory until the listing is dropped.
-    pub fn new(shared: &Shared, mut names: Names) -> Arc<Self> {
-        names.shrink();
-        let (counted_bytes, usage) = (names.capacity(), Arc::clone(&shared.name_memory.0));
-        usage.fetch_add(counted_bytes, Ordering::Relaxed);
-        Arc::new(Self {
-            names,
-            counted_bytes,
-            usage,
-        })
-    }
-}
 
 /// Reads the names that sort after `after`, in order, as many as the memory limit allows.
 pub(super) fn read_names(

@@ -1,8 +1,8 @@
 //! Looks up the entries of a directory in the parent snapshot, in name order.
 
 use crate::engine::{
-    Shared,
     content::store_chunk::{Sink, is_damaged_node},
+    shared::Shared,
 };
 use holdfast_core::{
     ChunkId, Result,

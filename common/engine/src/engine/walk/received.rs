@@ -3,10 +3,14 @@
 
 use super::parent_entries::ParentEntries;
 use crate::{
-    engine::content::{
-        changed_blocks::ChangedBlocks,
-        density::Method,
-        stream::{PendingFile, StreamOptions, StreamWriter, file_entry, whole_seconds},
+    engine::{
+        content::{
+            changed_blocks::ChangedBlocks,
+            density::Method,
+            stream::{StreamWriter, file_entry, whole_seconds},
+            stream_input::StreamOptions,
+        },
+        state::large_file::PendingFile,
     },
     selection::Rules,
 };

@@ -1,39 +1,24 @@
 //! A section is a range of consecutive names in a directory. One worker classifies the names and queues tasks for the
 //! files and subdirectories. The worker that completes the last task finishes the section.
-//!
-//! Memory use depends on sections, not on directory size: each directory on the current path has a few open sections,
-//! and only their entries and tasks are in memory.
 
-use super::directory::{Directory, Slot};
-use crate::engine::{Shared, content::store_chunk::Sink, queue::Task, stats::add};
-use holdfast_core::{Result, count_of, limits};
-use holdfast_repo::{Entry, EntryKind};
-use parking_lot::Mutex;
-use std::{
-    ffi::OsStr,
-    os::unix::ffi::OsStrExt as _,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
+use crate::engine::{
+    content::store_chunk::Sink,
+    shared::Shared,
+    state::{
+        dir_assembly::Slot,
+        queue::Task,
+        tree::{Directory, Section},
     },
+    stats::add,
 };
+use holdfast_core::{Result, count_of, limits};
+use holdfast_repo::EntryKind;
+use std::sync::{Arc, atomic::Ordering};
 
 /// Maximum number of small files in one task: enough to fill a deduplication lookup, and few enough to share the work.
 const BATCH_FILES: usize = 256;
 /// Maximum total size of the small files in one task.
 const BATCH_BYTES: u64 = 1 << 20;
-
-/// A range of consecutive entries of a directory that are being backed up.
-pub(crate) struct Section {
-    pub directory: Arc<Directory>,
-    /// The section's position among the sections of its directory.
-    number: usize,
-    /// One slot for each name. Tasks fill in the finished entries.
-    pub slots: Mutex<Vec<Slot>>,
-    /// The number of unfinished parts: one for each task, and one for the classification.
-    pending: AtomicUsize,
-}
 
 /// The work that remains after a section's names are classified.
 #[derive(Default)]
@@ -45,26 +30,6 @@ pub(crate) struct SectionTasks {
 }
 
 impl Section {
-    /// Creates a section whose entries are set later by [`Self::start`].
-    pub fn new(directory: &Arc<Directory>, number: usize) -> Arc<Self> {
-        Arc::new(Self {
-            directory: Arc::clone(directory),
-            number,
-            slots: Mutex::default(),
-            pending: AtomicUsize::new(1),
-        })
-    }
-
-    /// Creates the virtual section whose entries are the roots. Each root counts as one part.
-    pub fn for_roots(top: &Arc<Directory>, roots: usize) -> Arc<Self> {
-        Arc::new(Self {
-            directory: Arc::clone(top),
-            number: 0,
-            slots: Mutex::default(),
-            pending: AtomicUsize::new(roots),
-        })
-    }
-
     /// Sets the section's entries and queues the tasks that complete them.
     pub fn start(
         self: &Arc<Self>,
@@ -78,34 +43,12 @@ impl Section {
         self.part_done(shared, sink)
     }
 
-    /// Returns the index of an entry's root, and the entry's path relative to that root.
-    pub fn locate(&self, index: u32, name: &[u8]) -> (usize, PathBuf) {
-        if self.directory.is_top() {
-            (index as usize, PathBuf::new())
-        } else {
-            let path = self.directory.path().join(OsStr::from_bytes(name));
-            (self.directory.root, path)
-        }
-    }
-
     /// Queues a file from a batch again as a task of its own, so that the batch can continue.
     pub fn requeue_file(self: &Arc<Self>, shared: &Shared, index: u32) {
         self.pending.fetch_add(1, Ordering::AcqRel);
         shared
             .queue
             .push_tasks(vec![Task::ReadLarge(Arc::clone(self), index)]);
-    }
-
-    /// Returns a copy of the entry at `index`.
-    pub fn entry(&self, index: u32) -> Slot {
-        self.slots.lock().get(index as usize).cloned().flatten()
-    }
-
-    /// Sets the entry at `index`. `None` omits it from the snapshot.
-    pub fn fill(&self, index: u32, entry: Option<Entry>) {
-        if let Some(slot) = self.slots.lock().get_mut(index as usize) {
-            *slot = entry;
-        }
     }
 
     /// Marks one part as finished. The last part finishes the section, which may in turn finish its directory and the
@@ -144,14 +87,6 @@ impl Section {
         Ok(())
     }
 
-    /// Takes the entries, or returns `None` if any part is unfinished.
-    pub fn take_finished(&self) -> Option<Vec<Slot>> {
-        if self.pending.load(Ordering::Acquire) != 0 {
-            return None;
-        }
-        Some(std::mem::take(&mut *self.slots.lock()))
-    }
-
     /// Queues one task for each subdirectory and each large file, and groups the small files into batches.
     fn queue_tasks(self: &Arc<Self>, shared: &Shared, tasks: SectionTasks) {
         let dirs = tasks.dirs.into_iter().rev();
@@ -177,5 +112,45 @@ impl Section {
         }
         self.pending.fetch_add(queued.len(), Ordering::AcqRel);
         shared.queue.push_tasks(queued);
+    }
+}
+
+impl Directory {
+    /// Records a finished section. Returns the directory's kind if the directory is now complete.
+    pub fn finish_section(
+        self: &Arc<Self>,
+        shared: &Shared,
+        sink: &mut Sink,
+        number: usize,
+        mut slots: Vec<Slot>,
+    ) -> Result<Option<EntryKind>> {
+        let mut staged = self.staged.lock().take();
+        // A staged read collects the entries of all stages, and finishes them as one section after the last stage.
+        if let Some(progress) = &mut staged {
+            progress.entries.extend(slots.into_iter().flatten());
+            if !progress.is_last {
+                *self.staged.lock() = staged;
+                shared.queue.push_tasks(vec![Task::NextSection(Arc::clone(self))]);
+                return Ok(None);
+            }
+            slots = progress.take_slots();
+        }
+        let outcome = self.assembly.lock().finish_section(
+            &shared.settings.keys,
+            &shared.large_xattrs,
+            number,
+            slots,
+        )?;
+        if let (Some(staged), Some(EntryKind::Dir { node, .. })) = (staged, &outcome.kind) {
+            staged.read.finish(self.previous == Some(*node));
+        }
+        // Store the nodes without holding the lock, because a full pack may wait for the network.
+        for node in outcome.nodes {
+            sink.store_node(shared, node)?;
+        }
+        if outcome.can_resume {
+            shared.queue.push_tasks(vec![Task::NextSection(Arc::clone(self))]);
+        }
+        Ok(outcome.kind)
     }
 }

@@ -9,7 +9,8 @@ use crate::engine::{
     content::{
         density::Method,
         store_chunk::is_damaged_node,
-        stream::{StreamOptions, StreamWriter, file_entry, whole_seconds},
+        stream::{StreamWriter, file_entry, whole_seconds},
+        stream_input::StreamOptions,
     },
     stats::add,
 };

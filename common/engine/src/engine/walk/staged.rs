@@ -1,42 +1,17 @@
 //! Reads a directory in stages, as Git repositories require: each stage is listed only after the previous one is
 //! stored.
 
-use super::{
-    directory::{Directory, Slot},
-    listing::read_names,
-};
+use super::listing::read_names;
 use crate::{
-    engine::{Shared, content::store_chunk::Sink},
-    selection::git::{StagedRead, Step},
+    engine::{
+        content::store_chunk::Sink,
+        shared::Shared,
+        state::tree::{Directory, StagedDirectory},
+    },
+    selection::git::Step,
 };
 use holdfast_core::{Names, Result};
-use holdfast_repo::Entry;
 use std::sync::Arc;
-
-/// The progress of a directory that is read in stages.
-pub(crate) struct StagedDirectory {
-    pub read: StagedRead,
-    /// The entries of the finished stages.
-    pub entries: Vec<Entry>,
-    /// Whether the current stage is the last.
-    pub is_last: bool,
-}
-
-impl StagedDirectory {
-    pub fn new(read: StagedRead) -> Self {
-        Self {
-            read,
-            entries: Vec::new(),
-            is_last: false,
-        }
-    }
-
-    /// Takes all entries, sorted by name.
-    pub fn take_slots(&mut self) -> Vec<Slot> {
-        self.entries.sort_by(|a, b| a.name.cmp(&b.name));
-        self.entries.drain(..).map(Some).collect()
-    }
-}
 
 /// Starts the next stage. After the last one, an empty section finishes the directory.
 pub(super) fn next_stage(

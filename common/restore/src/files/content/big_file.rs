@@ -1,16 +1,17 @@
 //! A large file that several workers write in parallel, each its own *region* (a range of bytes). The `rewrite` module
 //! opens such files and reuses existing content.
 
-use super::{direct::FileWriter, rewrite::ReusableFiles, sparse::data_ranges};
+use super::{direct::FileWriter, sparse::data_ranges};
 use crate::{
     RestoreError, Result,
     bounds::REWRITE_MIN,
-    files::{dir::Dir, metadata::attributes::Attributes},
+    files::{content::existing::ExistingFile, dir::Dir, metadata::attributes::Attributes},
     path::shown,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_repo::Entry;
 use parking_lot::Mutex;
+use rustix::fs::{self, Timespec, Timestamps, UTIME_OMIT};
 use std::{
     os::fd::{AsFd, OwnedFd},
     sync::{
@@ -216,7 +217,33 @@ impl Drop for BigFile {
         target.counts.bytes.fetch_sub(written, Relaxed);
         self.abandon();
         if let Some(key) = self.attributes.link {
-            target.links.record_failed(key);
+            self.dir.links.record_failed(key);
         }
+    }
+}
+
+/// The existing files whose content can be reused.
+#[derive(Default)]
+pub(super) struct ReusableFiles {
+    /// The file that is being written, if it already existed.
+    pub(super) overwritten: Option<ExistingFile>,
+    /// Another file that will be replaced. Its matching segments are copied.
+    pub(super) replaced: Option<ExistingFile>,
+}
+
+impl BigFile {
+    /// Sets the modification time to 1970. A later write advances it again, but never to the snapshot's time.
+    pub(super) fn mark_unfinished(&self) -> rustix::io::Result<()> {
+        let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+        let times = Timestamps {
+            last_access: time(UTIME_OMIT),
+            last_modification: time(0),
+        };
+        fs::futimens(&self.file, &times)
+    }
+
+    /// Whether the file already existed and is being overwritten.
+    pub(crate) fn is_rewritten(&self) -> bool {
+        self.reusable.overwritten.is_some()
     }
 }

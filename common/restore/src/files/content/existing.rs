@@ -122,8 +122,7 @@ impl ExistingFile {
         let is_adopted = self.ensure_attributes(&attributes, target);
         if is_adopted {
             dir.remove_side_files(&entry.name);
-            target
-                .links
+            dir.links
                 .record_created(dir, &entry.name, &attributes, Ok(self.stat));
             target.count_file(entry.size());
             target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);

@@ -3,7 +3,7 @@
 
 use crate::{
     bounds::REWRITE_MIN,
-    files::{lookup, metadata::hard_links::LinkKey},
+    files::{lookup, metadata::link_key::LinkKey},
     plan::{DiskSpace, Paths},
 };
 use holdfast_repo::{Entry, EntryKind, Timestamp};

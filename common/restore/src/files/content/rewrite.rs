@@ -16,11 +16,11 @@ use super::{
 use crate::{
     Result,
     bounds::REWRITE_MIN,
-    files::{dir::Dir, leftovers},
+    files::{content::big_file::ReusableFiles, dir::Dir, leftovers},
 };
 use holdfast_repo::{Entry, Segment, VaultKeys};
 use rustix::{
-    fs::{self, FallocateFlags, Mode, Timespec, Timestamps, UTIME_OMIT},
+    fs::{self, FallocateFlags, Mode},
     io::Errno,
 };
 use std::{
@@ -30,15 +30,6 @@ use std::{
 
 /// A buffer of zeros, for file systems that cannot punch holes.
 const ZEROS: &[u8] = &[0; 64 * 1024];
-
-/// The existing files whose content can be reused.
-#[derive(Default)]
-pub(super) struct ReusableFiles {
-    /// The file that is being written, if it already existed.
-    pub(super) overwritten: Option<ExistingFile>,
-    /// Another file that will be replaced. Its matching segments are copied.
-    pub(super) replaced: Option<ExistingFile>,
-}
 
 impl BigFile {
     /// Opens a file for writing under its final name. An existing file is overwritten only if other users cannot tamper
@@ -203,16 +194,6 @@ impl BigFile {
         Ok(())
     }
 
-    /// Sets the modification time to 1970. A later write advances it again, but never to the snapshot's time.
-    pub(super) fn mark_unfinished(&self) -> rustix::io::Result<()> {
-        let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
-        let times = Timestamps {
-            last_access: time(UTIME_OMIT),
-            last_modification: time(0),
-        };
-        fs::futimens(&self.file, &times)
-    }
-
     /// Marks the file as unfinished again after a region was written.
     pub(crate) fn end_region(&self) -> Result<()> {
         // Skip a temporary file, and an existing file that is still unchanged.
@@ -221,10 +202,5 @@ impl BigFile {
         }
         self.mark_unfinished()
             .map_err(|errno| self.dir.entry_error("set the time of", &self.name, errno))
-    }
-
-    /// Whether the file already existed and is being overwritten.
-    pub(crate) fn is_rewritten(&self) -> bool {
-        self.reusable.overwritten.is_some()
     }
 }

@@ -4,7 +4,13 @@
 use super::attributes::Attributes;
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
-    files::{Layout, RestoreOptions, dir::Dir, lookup, selection::SelectedTree, target::Target},
+    files::{
+        dir::Dir,
+        lookup,
+        options::{Layout, RestoreOptions},
+        selection::SelectedTree,
+        target::Target,
+    },
     path::{join_path, names},
     target_dir,
 };
@@ -64,7 +70,7 @@ impl<'s> Ancestors<'s> {
     }
 
     /// Creates a missing target at its original `path`, and finds the recorded attributes of each new directory.
-    pub(in crate::files) fn create_target(
+    pub(crate) fn create_target(
         &mut self,
         opener: &mut BlobOpener,
         snapshot: &Snapshot,

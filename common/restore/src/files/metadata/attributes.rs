@@ -3,8 +3,16 @@
 //! The order matters. Changing the owner clears capabilities, an ACL affects the mode, and an immutable file accepts no
 //! further changes.
 
-use super::hard_links::LinkKey;
-use crate::{files::target::Target, path::join_path};
+use crate::{
+    files::{
+        metadata::{
+            inode_flags::{RESTORED_FLAGS, set_flags},
+            link_key::LinkKey,
+        },
+        target::Target,
+    },
+    path::join_path,
+};
 use holdfast_repo::{DirAbove, Entry, EntryKind, Timestamp, acl};
 use rustix::{
     fs::{
@@ -30,19 +38,6 @@ const XATTR_LIST_MAX: usize = 64 * 1024;
 
 /// Sentinel error: the mode cannot be set, and the entry's current mode lets more users read it than the snapshot's.
 pub(crate) const EXPOSED: Errno = Errno::KEYREJECTED;
-
-/// The inode flags that are restored. Other flags in a snapshot only describe how the source file system stored the
-/// file.
-const RESTORED_FLAGS: [IFlags; 8] = [
-    IFlags::NODUMP,
-    IFlags::SYNC,
-    IFlags::DIRSYNC,
-    IFlags::NOATIME,
-    IFlags::COMPRESSED,
-    IFlags::NOCOW,
-    IFlags::APPEND,
-    IFlags::IMMUTABLE,
-];
 
 /// The metadata to apply to an entry once its content is written.
 #[derive(Debug, Clone)]
@@ -508,31 +503,6 @@ fn is_denied_or_unsupported(errno: Errno) -> bool {
         errno,
         Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSYS
     )
-}
-
-/// Sets a file's inode flags. Returns whether it now has all of them.
-pub(super) fn set_flags(file: BorrowedFd<'_>, flags: u32) -> bool {
-    let wanted = IFlags::from_bits_retain(flags);
-    let wanted = RESTORED_FLAGS.into_iter().filter(|flag| wanted.contains(*flag));
-    let all = wanted.clone().fold(IFlags::empty(), IFlags::union);
-    if all.is_empty() {
-        return true;
-    }
-    let Ok(current) = rustix::fs::ioctl_getflags(file) else {
-        return false;
-    };
-    if current.contains(all) || rustix::fs::ioctl_setflags(file, current | all).is_ok() {
-        return true;
-    }
-    // A file system rejects the call if one flag is unsupported. Retry them individually, with the flags that forbid
-    // further changes last.
-    let mut current = current;
-    for flag in wanted {
-        if rustix::fs::ioctl_setflags(file, current | flag).is_ok() {
-            current |= flag;
-        }
-    }
-    current.contains(all)
 }
 
 /// Whether a restore sets and removes this extended attribute. Others are labels that the system assigns.

@@ -1,15 +1,8 @@
 //! Renames and deletions that are deferred to the end of a restore, because they would lose data if the rest of the
 //! restore failed.
 
-use super::{
-    attributes::set_flags,
-    unlocked::{PROTECTION_FLAGS, preserving_attributes},
-};
-use crate::{
-    files::{dir::Dir, target::Target},
-    path::names,
-    shown,
-};
+use super::unlocked::{PROTECTION_FLAGS, preserving_attributes};
+use crate::{files::metadata::inode_flags::set_flags, path::names, report::ProblemList, shown};
 use holdfast_core::ErrorKind;
 use holdfast_fs::open_dir;
 use parking_lot::Mutex;
@@ -50,17 +43,23 @@ struct Item {
 pub(crate) struct Deferred(Mutex<BTreeMap<Vec<u8>, Item>>);
 
 impl Deferred {
-    /// Defers an item. Returns false if there are too many.
-    pub fn add(&self, dir: &Dir, name: &[u8], current_name: &[u8], kind: DeferredKind) -> bool {
+    /// Defers the entry with this path in the target and in the snapshot. Returns false if there are too many.
+    pub fn add(
+        &self,
+        relative_path: Vec<u8>,
+        path: Vec<u8>,
+        current_name: &[u8],
+        kind: DeferredKind,
+    ) -> bool {
         let mut items = self.0.lock();
         let has_capacity = items.len() < DEFERRED_MAX;
         if has_capacity {
             items.insert(
-                dir.relative_path_of(name),
+                relative_path,
                 Item {
                     kind,
                     current_name: current_name.to_vec(),
-                    path: dir.path.path_of(name),
+                    path,
                 },
             );
         }
@@ -88,11 +87,11 @@ impl Deferred {
 
     /// If the restore `succeeded`, deletes the displaced entries and incomplete files. Otherwise reports the names of
     /// the displaced entries.
-    pub(crate) fn remove_displaced(&self, target: &Target, succeeded: bool) {
+    pub(crate) fn remove_displaced(&self, root: BorrowedFd<'_>, problems: &ProblemList, succeeded: bool) {
         self.0.lock().retain(|relative_path, item| {
             match item.kind {
                 DeferredKind::Replacement(_) => return true,
-                _ if succeeded && remove_sibling(target, relative_path, &item.current_name) => {}
+                _ if succeeded && remove_sibling(root, relative_path, &item.current_name) => {}
                 DeferredKind::Partial => {}
                 DeferredKind::Displaced => {
                     let reason = format!(
@@ -100,7 +99,7 @@ impl Deferred {
                         shown(&item.current_name)
                     );
                     tracing::warn!(path = %shown(&item.path), "{reason}");
-                    target.add_problem(item.path.clone(), ErrorKind::Conflict, reason);
+                    problems.add_text(item.path.clone(), ErrorKind::Conflict, reason);
                 }
             }
             false
@@ -108,20 +107,20 @@ impl Deferred {
     }
 
     /// Deletes and reports the replacements that never got their final names.
-    pub fn finish(&self, target: &Target) {
+    pub fn finish(&self, root: BorrowedFd<'_>, problems: &ProblemList) {
         for (relative_path, item) in std::mem::take(&mut *self.0.lock()) {
-            remove_sibling(target, &relative_path, &item.current_name);
-            target.add_problem(
+            remove_sibling(root, &relative_path, &item.current_name);
+            problems.add_text(
                 item.path,
                 ErrorKind::Conflict,
-                "a directory with this name exists and was not deleted",
+                "a directory with this name exists and was not deleted".into(),
             );
         }
     }
 }
 
 /// Removes `name` from the parent directory of `relative_path`. Returns whether the entry is gone.
-fn remove_sibling(target: &Target, relative_path: &[u8], name: &[u8]) -> bool {
+fn remove_sibling(root: BorrowedFd<'_>, relative_path: &[u8], name: &[u8]) -> bool {
     let mut relative_path = names(relative_path);
     relative_path.pop();
     let open = |root| {
@@ -132,7 +131,7 @@ fn remove_sibling(target: &Target, relative_path: &[u8], name: &[u8]) -> bool {
             })
             .ok()
     };
-    target.handle().ok().and_then(open).is_some_and(|dir| {
+    root.try_clone_to_owned().ok().and_then(open).is_some_and(|dir| {
         let removed = preserving_attributes(dir.as_fd(), PROTECTION_FLAGS.bits(), || {
             fs::unlinkat(&dir, name, AtFlags::empty())
         });

@@ -5,118 +5,35 @@
 //! inode that this restore created. If linking fails, or the entries of two names differ, the name is restored as a
 //! separate file.
 
-use super::attributes::{Attributes, set_flags};
+use super::{attributes::Attributes, link_groups::State};
 use crate::{
-    Result,
-    files::{dir::Dir, target::Target},
+    files::{
+        dir::Dir,
+        metadata::{
+            inode_flags::set_flags,
+            link_groups::{Fingerprint, FirstLink, Group, HardLinks, LinkSource},
+            link_key::LinkKey,
+        },
+        target::Target,
+    },
     path::join_path,
 };
 use holdfast_core::ErrorKind;
 use holdfast_fs::open_below;
-use holdfast_repo::{Entry, EntryKind, Timestamp};
-use parking_lot::{Condvar, Mutex};
+use holdfast_repo::{Entry, EntryKind};
 use rustix::{
     fs::{self, AtFlags, CWD, Mode, OFlags, Stat},
     io::Errno,
 };
 use std::{
-    collections::HashMap,
     os::fd::{AsFd as _, AsRawFd as _, OwnedFd},
-    sync::{Arc, Weak, atomic::Ordering::Relaxed},
-    time::Duration,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 /// Maximum number of files for which more links are expected (about 50 MiB). Links of other files are restored as
 /// separate files.
 const GROUPS_MAX: usize = 256 * 1024;
-/// Maximum number of links that wait for their first name to be created. Each keeps its directory open.
-const WAITING_MAX: usize = 128;
-/// How often a waiting dispatcher checks whether the restore was cancelled.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Identifies a file in a snapshot by its original device and inode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct LinkKey {
-    device: u64,
-    inode: u64,
-}
-
-impl LinkKey {
-    pub fn of(entry: &Entry) -> Option<Self> {
-        let link = entry.attributes.as_ref()?.hard_link?;
-        Some(Self {
-            device: link.device,
-            inode: entry.inode,
-        })
-    }
-}
-
-/// The properties that all links of a file share, unless the file changed while the backup visited them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Fingerprint {
-    kind: std::mem::Discriminant<EntryKind>,
-    size: u64,
-    mtime: Timestamp,
-    ctime: Timestamp,
-}
-
-impl Fingerprint {
-    fn of(entry: &Entry) -> Self {
-        Self {
-            kind: std::mem::discriminant(&entry.kind),
-            size: entry.size(),
-            mtime: entry.mtime,
-            ctime: entry.ctime,
-        }
-    }
-}
-
-/// Tracks the files with several hard links during one restore.
-#[derive(Default)]
-pub(crate) struct HardLinks {
-    state: Mutex<State>,
-    changed: Condvar,
-}
-
-#[derive(Default)]
-struct State {
-    groups: HashMap<LinkKey, Group>,
-    /// The number of groups whose first name is still being written.
-    pending_groups: usize,
-    /// The number of links that wait for their first name.
-    waiting_links: usize,
-    /// Links whose first name could not be created or linked to. Each must be restored again.
-    retries: Vec<(Arc<Dir>, Entry)>,
-    /// Whether `GROUPS_MAX` has been reached and reported.
-    is_full: bool,
-}
-
-/// The hard links of one file.
-struct Group {
-    fingerprint: Fingerprint,
-    /// The number of links that have not been visited yet.
-    unvisited_links: u64,
-    first: FirstLink,
-}
-
-/// The state of a group's first name. While it is pending, it holds the links that wait for it.
-enum FirstLink {
-    Pending(Vec<(Arc<Dir>, Entry)>),
-    Created(Arc<LinkSource>),
-}
-
-/// The location and inode of a first name that has been created.
-struct LinkSource {
-    dir: Weak<Dir>,
-    /// The path relative to the target, used when `dir` is no longer open.
-    relative_path: Vec<u8>,
-    name: Vec<u8>,
-    device: u64,
-    inode: u64,
-    flags: u32,
-}
-
-impl HardLinks {
+impl HardLinks<Dir> {
     /// Links or queues an entry that is an additional link of a known file. Returns the entry if the caller must create
     /// it. Call [`Self::wait_for_capacity`] first.
     pub(crate) fn link_or_queue(&self, dir: &Arc<Dir>, entry: Entry) -> Option<Entry> {
@@ -168,32 +85,6 @@ impl HardLinks {
             source.set_flags(&dir.target);
         }
         None
-    }
-
-    /// Whether another link can be queued.
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.state.lock().waiting_links < WAITING_MAX
-    }
-
-    /// Blocks until another link can be queued. The caller must first hand all batched files to the workers, because
-    /// the waiting links depend on them.
-    pub(crate) fn wait_for_capacity(&self, check: impl Fn() -> Result<()>) -> Result<()> {
-        self.wait(check, |state| state.waiting_links < WAITING_MAX)
-    }
-
-    /// Blocks until no first name is still being written, and returns the entries that must be restored again.
-    pub(crate) fn wait_for_pending(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
-        self.wait(check, |state| state.pending_groups == 0)?;
-        Ok(std::mem::take(&mut self.state.lock().retries))
-    }
-
-    fn wait(&self, check: impl Fn() -> Result<()>, is_done: impl Fn(&State) -> bool) -> Result<()> {
-        let mut state = self.state.lock();
-        while !is_done(&state) {
-            check()?;
-            self.changed.wait_for(&mut state, POLL_INTERVAL);
-        }
-        Ok(())
     }
 
     /// Records that a first name is complete, and creates the links that wait for it. `stat` describes the new file.
@@ -254,24 +145,9 @@ impl HardLinks {
         source.set_flags(&dir.target);
     }
 
-    /// Records that a first name could not be created. The next link becomes the first name.
-    pub(crate) fn record_failed(&self, key: LinkKey) {
-        let mut state = self.state.lock();
-        if let Some(Group {
-            first: FirstLink::Pending(waiting),
-            ..
-        }) = state.groups.remove(&key)
-        {
-            state.pending_groups -= 1;
-            state.waiting_links -= waiting.len();
-            state.retries.extend(waiting);
-        }
-        self.changed.notify_all();
-    }
-
     /// Sets the flags that were deferred for links that never appeared, and clears the state.
     pub fn finish(&self, target: &Target) {
-        let state = std::mem::take(&mut *self.state.lock());
+        let state = std::mem::replace(&mut *self.state.lock(), State::new());
         for group in state.groups.into_values() {
             if let FirstLink::Created(source) = group.first {
                 source.set_flags(target);
@@ -280,7 +156,7 @@ impl HardLinks {
     }
 }
 
-impl State {
+impl State<Dir> {
     /// Registers `entry` as the first name of its file, and returns the entry to create.
     fn start_group(&mut self, key: LinkKey, dir: &Dir, entry: Entry) -> Entry {
         if self.groups.len() >= GROUPS_MAX {
@@ -313,7 +189,7 @@ fn without_hard_link(mut entry: Entry) -> Entry {
     entry
 }
 
-impl LinkSource {
+impl LinkSource<Dir> {
     /// Opens the created file. Fails if another file has taken its name.
     fn open(&self, target: &Target, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         let file = match self.dir.upgrade() {

@@ -5,7 +5,10 @@
 
 use crate::{
     BlobOpener, Snapshot,
-    files::{Layout, RestoreOptions, selection::SelectedTree},
+    files::{
+        options::{Layout, Owners, Renumbered, RestoreOptions},
+        selection::SelectedTree,
+    },
     path::names,
     report::OwnerInDoubt,
 };
@@ -17,26 +20,6 @@ use std::{
     os::fd::{AsFd, BorrowedFd},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
-
-/// How the owners in a snapshot are mapped to this host.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Owners {
-    /// By account name. A restore that includes the source host's account files keeps the numeric IDs.
-    #[default]
-    ByName,
-    /// By numeric ID.
-    ByNumber,
-    /// By numeric ID, except for one user and one group whose new IDs the caller specifies.
-    Renumbered(Renumbered),
-}
-
-/// A user and a group whose IDs on this host differ from those in the snapshot, each as `(old, new)`. The default
-/// changes nothing.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Renumbered {
-    pub uid: (u32, u32),
-    pub gid: (u32, u32),
-}
 
 /// The owners in a snapshot that have a different ID on this host, or whose mapping is uncertain.
 #[derive(Debug, Default)]

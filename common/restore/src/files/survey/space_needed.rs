@@ -3,7 +3,7 @@
 use super::{Surveyor, survey_dir::SurveyDir};
 use crate::{
     bounds::REWRITE_MIN,
-    files::{leftovers, lookup, metadata::hard_links::LinkKey},
+    files::{leftovers, lookup, metadata::link_key::LinkKey},
     read::wanted::totals,
 };
 use holdfast_repo::Entry;

@@ -1,10 +1,10 @@
 //! The workers' shared task queue. Directories and files are on a stack, so that the walk is depth-first and few
 //! directories are open at once. Pieces of large files come first, because they already occupy memory.
 
-use super::{
-    content::{piece::Piece, stream::StreamProducer},
-    inspect::leased_files::{LeasedFile, LeasedFiles},
-    walk::{directory::Directory, section::Section},
+use crate::engine::state::{
+    large_file::Piece,
+    leased_files::{LeasedFile, LeasedFiles},
+    tree::{Directory, Section},
 };
 use holdfast_core::limits::CHUNK_BYTES_QUEUED;
 use parking_lot::{Condvar, Mutex};
@@ -24,9 +24,9 @@ pub(crate) enum Task {
     Leased(LeasedFile),
     /// Store a piece of a large file.
     Piece(Piece),
-    /// Run a producer of streams. Each stream becomes a tree of the snapshot, beside the backup roots in the top
+    /// Run the producer of streams. Each stream becomes a tree of the snapshot, beside the backup roots in the top
     /// section.
-    Streams(Arc<Section>, StreamProducer),
+    Streams(Arc<Section>),
 }
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ struct State {
 /// The task queue. The stack holds at most one task for each entry of an open section. It is therefore bounded by the
 /// tree's depth times the few open sections per directory, which the walk keeps in memory anyway.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     state: Mutex<State>,
     changed: Condvar,
 }

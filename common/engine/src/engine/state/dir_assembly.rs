@@ -1,10 +1,9 @@
 //! Assembles a directory's nodes from its sections. Sections finish in any order, and are added to the nodes in name
 //! order.
 
-use super::{directory::Slot, listing::Listing};
-use crate::engine::Shared;
+use crate::engine::state::{listing::Listing, xattr_usage::LargeXattrUsage};
 use holdfast_core::Result;
-use holdfast_repo::{DirBuilder, EntryKind, NodeDraft, VaultKeys};
+use holdfast_repo::{DirBuilder, Entry, EntryKind, NodeDraft, VaultKeys};
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// Maximum number of sections of one directory that are started but not yet added to its nodes. It keeps all workers
@@ -13,7 +12,7 @@ const OPEN_SECTIONS_MAX: usize = 4;
 
 /// The progress of one directory.
 #[derive(Default)]
-pub(super) struct DirAssembly {
+pub(crate) struct DirAssembly {
     /// The names that have been listed but not yet assigned to a section.
     cursor: Option<ListingCursor>,
     /// Whether at least one more section will start.
@@ -36,7 +35,7 @@ struct ListingCursor {
 }
 
 /// A section that has just been started.
-pub(super) struct StartedSection {
+pub(crate) struct StartedSection {
     pub number: usize,
     pub listing: Arc<Listing>,
     pub range: Range<usize>,
@@ -45,7 +44,7 @@ pub(super) struct StartedSection {
 }
 
 /// The result of finishing a section.
-pub(super) struct SectionOutcome {
+pub(crate) struct SectionOutcome {
     /// The nodes that are ready to be stored.
     pub nodes: Vec<NodeDraft>,
     /// The finished directory, if this section completed it.
@@ -104,7 +103,8 @@ impl DirAssembly {
     /// Records a finished section, and adds all consecutive finished sections to the nodes.
     pub fn finish_section(
         &mut self,
-        shared: &Shared,
+        keys: &Arc<VaultKeys>,
+        large_xattrs: &LargeXattrUsage,
         number: usize,
         slots: Vec<Slot>,
     ) -> Result<SectionOutcome> {
@@ -117,7 +117,7 @@ impl DirAssembly {
                 can_resume: false,
             });
         }
-        let keys = &shared.settings.keys;
+
         let builder = self
             .builder
             .get_or_insert_with(|| DirBuilder::new(Arc::clone(keys)));
@@ -125,7 +125,7 @@ impl DirAssembly {
         while let Some(slots) = next {
             for entry in slots.iter().flatten() {
                 builder.push(entry)?;
-                shared.large_xattrs.release(entry);
+                large_xattrs.release(entry);
             }
             nodes.append(&mut builder.take_nodes());
             self.built += 1;
@@ -153,3 +153,7 @@ impl DirAssembly {
         })
     }
 }
+
+/// One position in a directory. It holds the entry for the snapshot, possibly still without its content, or `None` if
+/// the entry is omitted.
+pub(crate) type Slot = Option<Entry>;

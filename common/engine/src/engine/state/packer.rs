@@ -1,10 +1,7 @@
 //! Collects blobs in two open packs, one for data and one for nodes, and passes full packs to the upload threads.
 
 use crate::{
-    engine::{
-        Shared,
-        stats::{Stats, add},
-    },
+    engine::stats::{Stats, add},
     remote::Remote,
 };
 use bytes::Bytes;
@@ -116,6 +113,17 @@ impl Packer {
         self.changed.notify_all();
     }
 
+    /// Passes each full pack to `send` until the packer is closed. `send` returns the pack's bytes, unless it has failed.
+    pub fn send_all(&self, send: impl Fn(PackWriter) -> Option<Bytes>) {
+        while let Some(Pack { writer, is_pooled }) = self.next_pack() {
+            // A buffer with no other references is reused without copying.
+            if let Some(bytes) = send(writer).filter(|bytes| is_pooled && bytes.is_unique()) {
+                self.recycle_buffer(Vec::from(bytes));
+            }
+            self.finish_upload();
+        }
+    }
+
     /// Waits for the next pack to upload. Returns `None` if the upload thread should exit.
     fn next_pack(&self) -> Option<Pack> {
         let mut uploads = self.uploads.lock();
@@ -146,26 +154,8 @@ impl Packer {
     }
 }
 
-/// The loop of an upload thread. It sends packs until the packer is closed, and stops the run at the first failure.
-pub(crate) fn run(shared: &Shared) {
-    let _worker_guard = shared.settings.limits.enter();
-    let packer = &shared.packer;
-    while let Some(Pack { writer, is_pooled }) = packer.next_pack() {
-        let sent = shared
-            .check_cancelled()
-            .and_then(|()| send(writer, shared.remote.as_ref(), &shared.stats));
-        match sent {
-            // A buffer with no other references is reused without copying.
-            Ok(bytes) if is_pooled && bytes.is_unique() => packer.recycle_buffer(Vec::from(bytes)),
-            Ok(_) => {}
-            Err(error) => shared.fail(error),
-        }
-        packer.finish_upload();
-    }
-}
-
 /// Uploads a pack and returns its bytes.
-fn send(pack: PackWriter, remote: &dyn Remote, stats: &Stats) -> Result<Bytes> {
+pub(crate) fn send(pack: PackWriter, remote: &dyn Remote, stats: &Stats) -> Result<Bytes> {
     let (id, bytes) = pack.finish();
     tracing::debug!(target: "holdfast::phase", phase = "upload", pack = %id, len = bytes.len());
     let len = bytes.len() as u64;

@@ -4,7 +4,7 @@
 //! and asks the server to release the lease (`fcntl(2)`, "Leases"). The server does so once the client has sent its
 //! changes. Until then the file waits in a queue, and the workers continue with other files.
 
-use crate::engine::{Shared, queue::Task, walk::section::Section};
+use crate::engine::state::tree::Section;
 use holdfast_core::limits::{LEASE_WAIT, LEASED_SECTIONS_MAX};
 use std::{
     collections::{BTreeMap, HashMap},
@@ -15,37 +15,18 @@ use std::{
 /// Minimum and maximum pause before a file is retried. Most servers release a lease within milliseconds.
 const RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
-/// Schedules a retry of a leased file. `since` is when it was first found leased. Returns false, and schedules nothing,
-/// if that was too long ago.
-pub(crate) fn schedule_retry(
-    shared: &Shared,
-    section: &Arc<Section>,
-    index: u32,
-    since: Option<Instant>,
-) -> bool {
-    let Some(file) = LeasedFile::new(section, index, since) else {
-        return false;
-    };
-    // If the queue cannot hold another waiting file, this worker waits for the retry itself.
-    if let Some(file) = shared.queue.defer_leased(file) {
-        std::thread::park_timeout(file.retry_at.saturating_duration_since(Instant::now()));
-        shared.queue.push_tasks(vec![Task::Leased(file)]);
-    }
-    true
-}
-
 /// A leased file that waits to be opened again.
 pub(crate) struct LeasedFile {
     pub section: Arc<Section>,
     pub index: u32,
     /// When the file was first found leased.
     pub since: Instant,
-    retry_at: Instant,
+    pub retry_at: Instant,
 }
 
 impl LeasedFile {
     /// Creates the retry for a file that was just found leased. Returns `None` if it has been leased for too long.
-    fn new(section: &Arc<Section>, index: u32, since: Option<Instant>) -> Option<Self> {
+    pub fn new(section: &Arc<Section>, index: u32, since: Option<Instant>) -> Option<Self> {
         let now = Instant::now();
         let since = since.unwrap_or(now);
         Some(Self {
