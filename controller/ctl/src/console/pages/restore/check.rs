@@ -29,38 +29,25 @@ use std::time::Duration;
 /// A dry run is cancelled after this time. The agent may be busy, or the snapshot very large.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 
-#[derive(Default)]
-pub(super) struct Check {
-    /// The dry run, if it was created.
-    pub(super) job: Option<JobId>,
-    /// The template values. Their `state` is `passed`, `failed` or `unknown`.
-    pub(super) view: Value,
-}
-
-/// Checks a task that runs on an agent. `address` must name its snapshot.
-pub(super) async fn run(cluster: &Cluster, task: &Task, fields: &Fields, address: &Address) -> Check {
+/// Checks a task that runs on an agent. `address` must name its snapshot. Returns the template values, whose `state`
+/// is `passed`, `failed` or `unknown`.
+pub(super) async fn run(cluster: &Cluster, task: &Task, fields: &Fields, address: &Address) -> Value {
     let is_postgres = matches!(task, Task::Files(prepared, _) if prepared.is_postgres);
     let job = match submit(cluster, task, fields, address).await {
         Ok(job) => job,
-        Err(fault) => {
-            return Check {
-                job: None,
-                view: unknown(&fault.message),
-            };
-        }
+        Err(fault) => return unknown(&fault.message),
     };
     let finished = tokio::time::timeout(TIME_LIMIT, wait(cluster, job))
         .await
         .unwrap_or_else(|_| Err(unavailable("the dry run did not finish in time")));
-    let view = match finished {
+    match finished {
         Ok(row) => verdict(row, is_postgres),
         Err(fault) => {
             // A dry run that continues does no harm.
             let _ = cluster.cancel_job(job).await;
             unknown(&fault.message)
         }
-    };
-    Check { job: Some(job), view }
+    }
 }
 
 async fn submit(cluster: &Cluster, task: &Task, fields: &Fields, address: &Address) -> Result<JobId> {

@@ -37,11 +37,11 @@ pub(super) async fn show(
         query::recent_jobs(cluster, None, 0, history::PAGES_MAX)
     );
     let sources: Value = sources?.iter().map(|source| source.name.to_string()).collect();
-    let checks = runs.check_jobs();
+
     let jobs = recent.map(|mut recent| {
         recent
             .jobs
-            .retain(|job| job.kind == "restore" && !checks.contains(&job.id));
+            .retain(|job| job.work == "restore" || job.work == "undo");
         recent.jobs.sort_by_key(JobRow::is_over);
         context! { rows => Serde(Paged::of(recent.jobs, selection.page, PAGE_SIZE)), cut_at => recent.cut_at }
     });

@@ -2,7 +2,7 @@
 
 use super::{
     super::files::location::address,
-    check::{self, Check},
+    check,
     fields::{Fields, Target},
     form::has_stream,
     targets,
@@ -29,7 +29,7 @@ use holdfast_client::{
     Notices,
     restore::{LocalRestore, Prepared, Work, recovery_spec, refuse_rollback, this_host, with_spool_hint},
 };
-use holdfast_core::{Fault, JobId, Result};
+use holdfast_core::{Fault, Result};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, find_recovery_path};
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
@@ -46,8 +46,6 @@ pub(super) struct Preview {
     pub(super) args: RestoreArgs,
     /// The directory or server that receives the data.
     pub(super) destination: String,
-    /// The dry run with which an agent checked the target.
-    pub(super) check_job: Option<JobId>,
     /// The template values.
     pub(super) view: Value,
 }
@@ -81,7 +79,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
         check_snapshot(planned, fields.path(), &args, &cluster.notices).await?
     };
     let check = if task.is_local() || args.files.dry_run {
-        Check::default()
+        Value::default()
     } else {
         check::run(cluster, &task, fields, &address).await
     };
@@ -102,7 +100,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
         notices => Serde(cluster.notices.recorded()),
         fields => Serde(fields),
         event => events::describe(&fields.source, &fields.before),
-        check => check.view,
+        check,
         in_place,
         ..values
     };
@@ -110,7 +108,6 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
         args,
         task,
         destination,
-        check_job: check.job,
         view,
     })
 }

@@ -49,7 +49,6 @@ pub(super) struct Controls {
 
 struct Run {
     preview: Value,
-    check_job: Option<JobId>,
     state: State,
 }
 
@@ -65,7 +64,6 @@ impl Runs {
             id,
             Run {
                 preview: preview.view.clone(),
-                check_job: preview.check_job,
                 state: State::Previewed(Arc::new(preview), Instant::now()),
             },
         );
@@ -138,11 +136,6 @@ impl Runs {
         if let Some(run) = self.0.lock().get_mut(&id) {
             run.state = state;
         }
-    }
-
-    /// The dry runs of the previews. A job's record does not distinguish them from restores.
-    pub(super) fn check_jobs(&self) -> Vec<JobId> {
-        self.0.lock().values().filter_map(|run| run.check_job).collect()
     }
 
     /// The template values of the runs that were started, newest first.
