@@ -6,5 +6,6 @@ mod help_topics;
 mod listings;
 mod reference;
 mod released_surface;
+mod restore_agreement;
 mod third_party_clients;
 mod version;

@@ -28,4 +28,4 @@ mod wal;
 
 /// A setting for servers whose test cuts no power and expects no clean `check`. Restored copies inherit it, and then do
 /// not sync their whole data directory when they start.
-const NO_FSYNC: &str = "fsync = off";
+pub(crate) const NO_FSYNC: &str = "fsync = off";

@@ -2,7 +2,7 @@
 
 pub(crate) mod access;
 mod agent_certificate;
-mod audit_log;
+pub(crate) mod audit_log;
 #[cfg(debug_assertions)]
 mod certificate_renewal;
 mod compromised_controller;

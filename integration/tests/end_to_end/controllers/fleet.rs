@@ -1,4 +1,4 @@
-//! A fleet of simulated agents reconnects after a failover.
+//! Tests with simulated agents: a fleet reconnects after a failover, and outdated agents are reported.
 
 use super::{admin_tls, client_tls};
 use crate::jobs::memory_bound::peak;
@@ -14,10 +14,12 @@ use holdfast_net::{
     status::from_status,
     token::hash_join_auth,
 };
-use holdfast_proto::v1::{
-    self, agent_service_client::AgentServiceClient, control_service_client::ControlServiceClient,
+use holdfast_proto::{
+    protocol,
+    v1::{self, agent_service_client::AgentServiceClient, control_service_client::ControlServiceClient},
 };
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -66,17 +68,12 @@ async fn enrol(admin: &Connection, name: String) -> TlsIdentity {
 
 /// Simulates an agent that holds a control stream, and reconnects with the real agent's backoff. `RECONNECT_PAUSE` is
 /// the shortest and the longest pause. `welcomed` counts the successful connections.
-async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsize>) {
+async fn simulate(addresses: Addresses, tls: ClientTls, hello: v1::AgentHello, welcomed: Arc<AtomicUsize>) {
     let mut pause = RECONNECT_PAUSE.0;
     loop {
         let _: Result<(), Fault> = async {
-            let hello = v1::AgentHello {
-                protocol: holdfast_proto::protocol::CURRENT,
-                signing_key: vec![1; 32].into(),
-                ..Default::default()
-            };
             let messages = tokio_stream::once(v1::AgentMessage {
-                body: Some(v1::agent_message::Body::Hello(hello)),
+                body: Some(v1::agent_message::Body::Hello(hello.clone())),
             })
             .chain(tokio_stream::pending());
             let connection = connect(&addresses, &tls, &ConnectOptions::default()).await?;
@@ -96,6 +93,55 @@ async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsiz
         .await;
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RECONNECT_PAUSE.1);
+    }
+}
+
+fn hello(protocol: u32, version: &str) -> v1::AgentHello {
+    v1::AgentHello {
+        protocol,
+        version: version.into(),
+        signing_key: vec![1; 32].into(),
+        allow: vec!["/srv".into()],
+        ..Default::default()
+    }
+}
+
+#[test]
+fn outdated_agents_are_reported_and_get_only_the_jobs_that_they_understand() {
+    let cluster = Cluster::start();
+    let _ = cluster.ctl(["token", "create", "fleet"]).ok();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let addresses = [cluster.address().to_owned()];
+    let admin = runtime
+        .block_on(connect(
+            &addresses,
+            &admin_tls(&cluster),
+            &ConnectOptions::default(),
+        ))
+        .unwrap();
+    for (agent, version, state, missing) in [
+        ("previous", "0.4.0", "offered", "restores or tests"),
+        ("older", "0.3.0", "failed", "backups or restores"),
+    ] {
+        let identity = runtime.block_on(enrol(&admin, agent.into()));
+        runtime.spawn(simulate(
+            Addresses::new(&addresses).unwrap(),
+            client_tls(&cluster, &identity),
+            hello(0, version),
+            Arc::default(),
+        ));
+        cluster.wait_connected(agent);
+        let problem = format!("agent {agent} has version {version}, and runs no {missing}");
+        wait::until("the problem", || {
+            cluster
+                .ctl(["status", "-o", "json"])
+                .text()
+                .contains(&problem)
+                .then_some(())
+        });
+        let source = format!("{agent}/files");
+        cluster.apply_source(&source, Path::new("/srv"));
+        cluster.wait_for_job(&cluster.start_backup(&source), state, |job| job["state"] == state);
     }
 }
 
@@ -133,6 +179,7 @@ fn a_fleet_reconnects_after_a_failover() {
         runtime.spawn(simulate(
             Addresses::new(&addresses).unwrap(),
             client_tls(&cluster, identity),
+            hello(protocol::CURRENT, "0.4.0"),
             Arc::clone(welcomed),
         ));
     }

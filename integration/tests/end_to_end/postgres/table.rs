@@ -2,6 +2,7 @@
 //!
 //! Expected exit codes: 1 is a failure, 11 is a conflict, and 130 is interrupted.
 
+mod destination;
 mod several;
 
 use super::NO_FSYNC;

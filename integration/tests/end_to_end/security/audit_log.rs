@@ -169,3 +169,17 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         );
     }
 }
+
+#[test]
+fn a_changed_setting_is_recorded_with_its_old_and_new_value() {
+    let cluster = Cluster::start();
+    for count in [7, 7, 30] {
+        cluster.apply(&format!(
+            "kind: Policy\nname: files\nschedule: \"0 1 * * *\"\nkeep: {{daily: {count}}}\n"
+        ));
+    }
+    let audit = cluster.ctl(["audit", "-o", "json"]).ok().rows();
+    let changes = audit.iter().filter(|record| record["action"] == "policy.change");
+    let changes: Vec<_> = changes.map(|record| record["object"].as_str().unwrap()).collect();
+    assert_eq!(changes, ["files (keep.daily: 7 -> 30)"]);
+}

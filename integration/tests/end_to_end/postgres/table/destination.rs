@@ -1,0 +1,120 @@
+//! A table is restored only into the database that the restore has printed, and the jobs and the audit log record what
+//! happened.
+
+use crate::sources::redis::assert_reports;
+use holdfast_integration::harness::{
+    Cluster, Output, Server,
+    console::Console,
+    exit_code::{INTERRUPTED, INVALID},
+};
+use std::path::Path;
+
+const RESTORE: &str = "restore db1/main --database shop --table customers";
+
+struct Fixture {
+    cluster: Cluster,
+    server: Server,
+    _base: tempfile::TempDir,
+}
+
+impl Fixture {
+    /// Backs up 40 rows of `shop`, and then deletes them. The agent's section `scratch` connects to another database.
+    fn start() -> Self {
+        let mut cluster = Cluster::start();
+        let base = Server::base();
+        let mut server = Server::init(base.path(), "main");
+        server.start();
+        for database in ["shop", "scratch"] {
+            server.execute(&format!("CREATE DATABASE {database}"));
+            server.query_in(database, "CREATE TABLE customers (id int PRIMARY KEY)");
+        }
+        server.query_in("shop", "INSERT INTO customers SELECT generate_series(1, 40)");
+        let connection = server.connection();
+        cluster.add_dump_agent(
+            "db1",
+            &format!(
+                "[postgres_dump.main]\nconnection = '{connection}'\n\
+                 [postgres_dump.scratch]\nconnection = '{connection} dbname=scratch'\nallow_restore = true\n"
+            ),
+        );
+        cluster.apply("kind: Source\nname: db1/main\npolicy: none\npostgres_dump: {databases: [shop]}\n");
+        let _ = cluster.backup("db1/main").ok();
+        server.query_in("shop", "DELETE FROM customers");
+        Self {
+            cluster,
+            server,
+            _base: base,
+        }
+    }
+
+    fn restore_on_agent(&self, options: &str) -> Output {
+        let line = format!("{RESTORE} --agent db1 --into scratch {options}");
+        self.cluster.ctl(line.split_whitespace())
+    }
+
+    /// The numbers of rows in `shop` and in `scratch`.
+    fn rows(&self) -> [String; 2] {
+        ["shop", "scratch"].map(|database| self.server.query_in(database, "SELECT count(*) FROM customers"))
+    }
+}
+
+#[test]
+fn an_agent_never_guesses_the_database() {
+    let fixture = Fixture::start();
+    assert_reports(fixture.restore_on_agent(""), INVALID, "--into-database scratch");
+    assert_eq!(fixture.rows(), ["0", "0"]);
+    assert_reports(
+        fixture.restore_on_agent("--into-database scratch"),
+        0,
+        "destination: database scratch on server scratch",
+    );
+    assert_eq!(fixture.rows(), ["0", "40"]);
+}
+
+#[test]
+fn a_terminal_is_asked_before_a_database_changes() {
+    let fixture = Fixture::start();
+    let cluster = &fixture.cluster;
+    let answer = |answer: &str| {
+        let line = format!(
+            "{} {RESTORE} --into '{} dbname=shop'",
+            cluster.binaries().ctl().display(),
+            fixture.server.connection()
+        );
+        let mut command = cluster.command(Path::new("bash"));
+        command.args(["-c", r#"script -qec "$0" /dev/null <<< "$1""#, &line, answer]);
+        Output::of(command)
+    };
+    assert_reports(answer("n"), INTERRUPTED, "destination: database shop on server");
+    assert_eq!(fixture.rows(), ["0", "0"]);
+    let _ = answer("y").ok();
+    assert_eq!(fixture.rows(), ["40", "0"]);
+}
+
+#[test]
+fn a_dry_run_and_a_failure_are_not_recorded_as_a_restore() {
+    let fixture = Fixture::start();
+    let cluster = &fixture.cluster;
+    let _ = fixture.restore_on_agent("--into-database scratch --dry-run").ok();
+    let _ = fixture.restore_on_agent("").expect_code(INVALID);
+
+    let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
+    let restores = jobs.iter().filter(|job| job["kind"] == "restore");
+    let mut recorded: Vec<_> = restores
+        .map(|job| [job["work"].as_str(), job["state"].as_str()].map(Option::unwrap))
+        .collect();
+    recorded.sort_unstable();
+    assert_eq!(
+        recorded,
+        [["restore", "failed"], ["restore-dry-run", "succeeded"]]
+    );
+
+    let audit = cluster.ctl(["audit", "-o", "json"]).ok().rows();
+    let outcome = |action: &str| &audit.iter().find(|record| record["action"] == action).unwrap()["outcome"];
+    assert_eq!(outcome("restore-dry-run.finish"), "ok");
+    assert_eq!(outcome("restore.finish"), "invalid: failed");
+    let _ = Console::start(cluster)
+        .get("/jobs")
+        .expect(200)
+        .shows(&["Dry run"]);
+}
