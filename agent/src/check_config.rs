@@ -191,6 +191,12 @@ mod tests {
     }
 
     #[test]
+    fn a_misspelt_section_of_a_kind_is_corrected() {
+        let error = load("[postgress.main]").unwrap_err();
+        assert!(error.ends_with("did you mean `postgres`?"), "{error}");
+    }
+
+    #[test]
     fn drills_use_only_sections_that_allow_them() {
         let config = load(&format!(
             "[action.live]\nrun = 'x'\n[action.safe]\nrun = 'x'\ndrill = true\n[check.live]\ntcp = 'h:1'\n\

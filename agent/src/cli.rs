@@ -14,7 +14,7 @@ use crate::{
     },
 };
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use holdfast_core::{HasKind as _, Result, fault, message, report};
+use holdfast_core::{Result, fault, message, report};
 use holdfast_driver_postgres::{
     jobs::instant::{self, InstantCommand},
     source::wal,

@@ -14,7 +14,7 @@ use super::{
     projection::{Overlap, Projection},
 };
 use crate::restore::{by_kind, consent::Consent, job};
-use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, SnapshotId, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Result, SnapshotId, fault};
 use holdfast_driver_postgres::{
     config::standby,
     jobs::{

@@ -2,8 +2,7 @@
 
 use crate::kinds;
 use holdfast_core::{
-    ChunkId, Code, ErrorKind, Fault, HasKind as _, Name, Result, SnapshotId, SourceRef, UnixMillis, fault,
-    limits,
+    ChunkId, Code, ErrorKind, Fault, Name, Result, SnapshotId, SourceRef, UnixMillis, fault, limits,
 };
 use holdfast_driver_files::source::live::changed_files_note;
 use holdfast_engine::{

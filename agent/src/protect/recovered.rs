@@ -8,9 +8,7 @@ use crate::restore::{
     consent::Consent,
     history::{self, Restored},
 };
-use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Name, Result, SourceRef, count_of, escape, fault, shell,
-};
+use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef, count_of, escape, fault, shell};
 use holdfast_engine::setup::protect::{
     Options, Service,
     host::Host,

@@ -1,7 +1,7 @@
 //! Restores that replay a source's stream after its snapshot.
 
 use crate::kinds;
-use holdfast_core::{Code, ErrorKind, HasKind as _, Result};
+use holdfast_core::{Code, ErrorKind, Result};
 use holdfast_engine::{
     driver::RestoreRequest,
     job_context::JobContext,

@@ -12,7 +12,7 @@ mod files;
 
 use crate::{kinds, restore::replay};
 use drill::directory;
-use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault};
 use holdfast_driver_postgres::{
     jobs::{recovery_target, test_restore::Trial},
     restore::Backup,

@@ -1,7 +1,7 @@
 //! The task of one followed source: runs its follower, restarts it, and cleans up after it.
 
 use crate::kinds;
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, Result, fault};
+use holdfast_core::{ErrorKind, Fault, Name, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,

@@ -1,7 +1,7 @@
 //! Tests that a directory tree is stored completely, and that later runs store only the changes.
 
 use crate::fixture::{Host, make_tree, noise, real_tree, spec};
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _};
+use holdfast_core::{ChunkId, ErrorKind};
 use holdfast_engine::{engine, selection::Selection};
 use holdfast_proto::v1::FilesSpec;
 use holdfast_repo::{EntryKind, LeftOut};

@@ -4,7 +4,7 @@ use crate::{
     backup::{Backups, runtime, stop},
     server::Server,
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result};
+use holdfast_core::{ErrorKind, Fault, Result};
 use holdfast_driver_postgres::source::{FileCapture, Part, take};
 use holdfast_engine::{engine::Outcome, selection::Selection};
 use std::time::{Duration, Instant};

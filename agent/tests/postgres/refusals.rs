@@ -2,7 +2,7 @@
 
 use crate::{backup::Backups, server::Server};
 use holdfast_agent::kinds::load_config;
-use holdfast_core::{ErrorKind, Fault, HasKind as _};
+use holdfast_core::{ErrorKind, Fault};
 use holdfast_driver_postgres::config::cluster_of;
 use std::fs;
 

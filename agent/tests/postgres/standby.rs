@@ -5,7 +5,7 @@ use crate::{
     cleanup::{BeforeEachPass, is_untouched, wait_until},
     server::Server,
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_driver_postgres::source::{FileCapture, Part, identify_server, take};
 use holdfast_engine::{engine::Outcome, selection::Selection};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};

@@ -1,6 +1,6 @@
 //! Error kinds, and the table that maps them to gRPC status codes and exit codes.
 
-use crate::{Code, fault::Origin};
+use crate::Code;
 use serde::{Deserialize, Serialize};
 
 /// A coarse classification of errors; enough for a caller to decide what to do next.
@@ -45,6 +45,17 @@ pub enum ErrorKind {
     Io,
     /// A bug in Holdfast.
     Internal,
+}
+
+/// Where a fault arose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// In this process, or in its connection to the controllers.
+    Local,
+    /// A controller responded with it.
+    Controller,
+    /// In a server or program that is backed up, restored into or called.
+    External,
 }
 
 /// An error on whose variants callers match. It converts to a [`Fault`](crate::Fault).

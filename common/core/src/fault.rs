@@ -3,6 +3,7 @@
 //! There are no generic hints per error kind: a full store needs a different remedy than a full restore target. The
 //! code that creates an error knows the remedy, and supplies it through `with_hint` or `HasKind::hint`.
 
+pub use crate::error::Origin;
 use crate::{Code, ErrorKind, HasKind};
 use std::{
     error::Error,
@@ -28,17 +29,6 @@ pub struct Fault {
     pub origin: Origin,
     /// The error from which this one was converted. The message already includes its text.
     pub source: Option<Arc<dyn Error + Send + Sync>>,
-}
-
-/// Where a fault arose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
-    /// In this process, or in its connection to the controllers.
-    Local,
-    /// A controller responded with it.
-    Controller,
-    /// In a server or program that is backed up, restored into or called.
-    External,
 }
 
 impl Fault {

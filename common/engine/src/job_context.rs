@@ -7,7 +7,7 @@ use crate::{
     state::State,
 };
 use holdfast_core::{
-    Fault, HasKind as _, HostLimits, JobId, Result, SourceRef,
+    Fault, HostLimits, JobId, Result, SourceRef,
     fault::{self, Origin},
     limits,
 };

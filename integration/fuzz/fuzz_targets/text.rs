@@ -20,7 +20,7 @@ fuzz_target!(|bytes: &[u8]| {
     check_round_trip::<PackId>(text);
     check_round_trip::<SnapshotId>(text);
     let path = in_memory_file("config", bytes);
-    if let Ok(config) = holdfast_engine::config::Config::load(&path) {
+    if let Ok(config) = holdfast_agent::kinds::load_config(&path) {
         assert!(config.state_dir.is_absolute());
         assert!(config.allow.iter().all(|dir| dir.is_absolute()));
         assert!(config.pipeline.workers() > 0);

@@ -26,14 +26,11 @@ const REDIS_FILES_MAX: usize = 10;
 
 /// Permitted strings that equal a kind's name. Each line has a file, its strings and what they denote there.
 const EXCEPTIONS: &str = "\
-common/engine/src/config.rs bucket command git kubernetes postgres_dump redis volumes: released fields of `Config`
-common/engine/src/config/drop_in.rs postgres_dump redis volumes: released fields of `Config`
-common/engine/src/config/git.rs git: a URL scheme
 common/engine/src/selection/git.rs logs: a directory of a Git repository
 common/engine/src/selection/git/stages.rs logs: a directory of a Git repository
 common/engine/src/sources/hooks.rs command: the subject of a hook's error
+common/job/src/event.rs redis: the prefix of the event IDs that hold a Redis stream position
 common/recovery/src/task.rs command: a type of step in a plan
-common/restore/src/events/id.rs redis: the prefix of the event IDs that hold a Redis stream position
 common/version/src/lib.rs git: the program
 controller/ctl/src/cli/groups.rs logs: a subcommand
 controller/ctl/src/commands/plan/host.rs command: a type of step in a plan

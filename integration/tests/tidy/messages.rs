@@ -42,6 +42,7 @@ common/sources/dump/src/database/load.rs: PostgreSQL's errors
 common/sources/dump/src/database/stream.rs: PostgreSQL's errors
 common/sources/dump/src/error/failure.rs: the output of pg_restore
 common/sources/kubernetes/src/client.rs: the errors of serde_json
+common/sources/kubernetes/src/error.rs: the API server's refusals
 common/sources/kubernetes/src/restore/helper.rs: the API server's refusals
 common/sources/kubernetes/src/restore/sanitise.rs: the API server's refusals
 common/sources/kubernetes/src/restore/writer.rs: the API server's refusals
@@ -53,6 +54,7 @@ common/sources/postgres/driver/src/source/connection/shutdown.rs: PostgreSQL's e
 common/sources/postgres/driver/src/source/remote.rs: PostgreSQL's errors
 common/sources/redis/src/replication.rs: the errors of Redis
 common/sources/volumes/driver/src/source/client.rs: the errors of Docker and Podman
+controller/ctl/src/document/kinds.rs: the errors of the YAML parser
 controller/ctl/src/document/mistakes.rs: the errors of the YAML parser
 controller/ctl/src/commands/backup/check.rs: text that would be printed twice
 controller/ctl/src/commands/plan/host.rs: text that would be printed twice

@@ -8,7 +8,7 @@ mod servers;
 
 use super::files::{check_space, make_target};
 use crate::{kinds, restore::replay};
-use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Name, Result, SourceRef, count_of, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Name, Result, SourceRef, count_of, fault};
 use holdfast_driver_postgres::{jobs::drill as postgres_drill, restore::Backup};
 use holdfast_engine::{
     blocking::blocking,

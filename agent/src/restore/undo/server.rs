@@ -4,7 +4,7 @@
 
 use super::{permission, report};
 use holdfast_core::{
-    Code, Fault, HasKind as _, Result, SnapshotId, SourceRef, StreamPosition, UnixMillis,
+    Code, Fault, Result, SnapshotId, SourceRef, StreamPosition, UnixMillis,
     fault::{self, not_found, unsupported},
 };
 use holdfast_driver_postgres::{events::scan_wal, restore::Backup};

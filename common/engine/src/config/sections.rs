@@ -1,8 +1,11 @@
 //! The `[TABLE.NAME]` sections of `agent.toml` whose types belong to a source kind.
 
 use super::Config;
-use holdfast_core::Name;
-use serde::{Deserialize as _, de::DeserializeOwned};
+use holdfast_core::{Name, nearest, nearest_in};
+use serde::{
+    Deserialize as _,
+    de::{DeserializeOwned, Error as _},
+};
 use std::{any::Any, collections::BTreeMap, fmt::Debug, sync::Arc};
 use toml::de::{DeTable, Deserializer, Error, ValueDeserializer};
 
@@ -120,7 +123,22 @@ impl Sections {
                 sections.parsed.insert(table.key(), table.parse(value.into())?);
             }
         }
-        Ok((T::deserialize(Deserializer::from(file))?, sections))
+        let keys: Vec<_> = file.get_ref().keys().cloned().collect();
+        let settings = T::deserialize(Deserializer::from(file)).map_err(|error| {
+            // The error for an unknown key lists only the keys of `T`.
+            let unknown = keys
+                .iter()
+                .find(|key| Some(key.span()) == error.span() && nearest_in(error.message()).is_none());
+            let known =
+                unknown.and_then(|key| nearest(key.get_ref(), tables.iter().map(|table| table.key())));
+            match (unknown, known) {
+                (Some(key), Some(known)) => {
+                    Error::custom(format!("unknown section `{key}`; did you mean `{known}`?"))
+                }
+                _ => error,
+            }
+        })?;
+        Ok((settings, sections))
     }
 
     /// Validates the sections of a file, and adds them.

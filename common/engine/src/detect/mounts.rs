@@ -2,7 +2,7 @@
 
 use super::bounded;
 use holdfast_core::limits::MOUNT_TABLE_MAX;
-use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStringExt as _, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// Mounts by mount point. Of several mounts at one point, only the last is visible and listed.
 pub type Mounts = BTreeMap<PathBuf, Mount>;

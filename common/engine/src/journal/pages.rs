@@ -11,7 +11,7 @@ use super::{
     shared::{Shared, page_interval},
 };
 use crate::blocking::blocking;
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
+use holdfast_core::{ErrorKind, Fault, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
 use holdfast_net::retry::Backoff;
 use holdfast_repo::stream::Batch;
 use std::{

@@ -9,7 +9,7 @@ use super::{
     session::{Journal, Session, timed_out, within},
     shared::{Shared, WriterOptions},
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
+use holdfast_core::{ErrorKind, Fault, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
 use holdfast_net::{
     client::{ConnectOptions, Connection, connect},
     retry::Backoff,

@@ -16,8 +16,7 @@ use crate::{
 };
 use bytes::Bytes;
 use holdfast_core::{
-    ErrorKind, Fault, Generation, HasKind as _, HostLimits, Result, SnapshotId, SourceRef, StreamPosition,
-    fault,
+    ErrorKind, Fault, Generation, HostLimits, Result, SnapshotId, SourceRef, StreamPosition, fault,
 };
 use holdfast_net::{
     client::{ClientTls, ConnectOptions, Connection, connect_pool},

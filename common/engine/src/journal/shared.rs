@@ -5,9 +5,7 @@
 
 use super::{buffer::Buffer, sealing::Sealing, session::Journal};
 use crate::config::Config;
-use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Name, Result, StreamPosition, StreamRange, UnixMillis, fault,
-};
+use holdfast_core::{ErrorKind, Fault, Name, Result, StreamPosition, StreamRange, UnixMillis, fault};
 use holdfast_repo::stream::FrameCodec;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};

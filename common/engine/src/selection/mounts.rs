@@ -6,10 +6,9 @@ use holdfast_repo::LeftOut;
 use rustix::fs::fstatfs;
 use std::{
     collections::HashMap,
-    ffi::OsString,
     fs::File,
     io::Read as _,
-    os::{fd::OwnedFd, unix::ffi::OsStringExt as _},
+    os::fd::OwnedFd,
     path::{Path, PathBuf},
 };
 

@@ -210,7 +210,6 @@ fn no_space_error(text: String) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::HasKind as _;
 
     #[tokio::test]
     async fn work_is_cancelled_when_it_reaches_the_reserve() {

@@ -8,7 +8,7 @@ use crate::{
     error::{Failure, Outcome, Refusal},
     object::{Identity, encode, text},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use serde_json::{Value, json};
 use std::{
     io::Write,

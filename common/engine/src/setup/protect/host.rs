@@ -15,7 +15,7 @@ use crate::{
     running::RunningAgent,
     setup::Setups,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, Result, fault};
+use holdfast_core::{ErrorKind, Name, Result, fault};
 use holdfast_net::durable;
 use std::{
     fs, io,

@@ -2,7 +2,7 @@
 
 use super::{Options, invalid, refusal};
 use futures::future::LocalBoxFuture;
-use holdfast_core::{Fault, HasKind as _, Result, escape_lines, fault, report};
+use holdfast_core::{Fault, Result, escape_lines, fault, report};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
 
 /// Maximum length of the answer to a question.

@@ -13,7 +13,7 @@ use crate::{
     config::drop_in,
     state::{member_password_file, shared_keys_file},
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, Result, SourceRef};
+use holdfast_core::{ErrorKind, Fault, Name, Result, SourceRef};
 use holdfast_net::durable;
 use holdfast_proto::v1::JoinClusterRequest;
 use std::path::PathBuf;

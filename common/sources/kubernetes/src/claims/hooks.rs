@@ -6,7 +6,7 @@ use crate::{
     client::Command,
     object::{items, text},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result, escape, fault};
+use holdfast_core::{ErrorKind, Result, escape, fault};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;

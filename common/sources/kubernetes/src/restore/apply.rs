@@ -19,7 +19,7 @@ use crate::{
     error::{Failure, Outcome},
     object::{self, CLAIMS, DEFINITIONS, Identity, VOLUMES},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result, count_of, fault};
+use holdfast_core::{ErrorKind, Result, count_of, fault};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},

@@ -17,7 +17,7 @@ use crate::{
     claims::{INCOMPLETE, Record, tree_path, used_by},
     object::{self, CLAIMS, Identity, PODS, remove, text},
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, escape, fault};
+use holdfast_core::{ErrorKind, Fault, Result, escape, fault};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

@@ -454,7 +454,6 @@ fn adapt(options: &Options, id: &Identity, mut object: Value) -> Result<(Identit
 mod tests {
     use super::*;
     use crate::{layout::MANIFEST, yaml};
-    use holdfast_core::HasKind as _;
 
     /// The paths of a snapshot's files, and their contents.
     struct MemoryFiles(Vec<String>, Vec<String>);

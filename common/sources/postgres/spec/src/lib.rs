@@ -53,7 +53,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
             about: "Physical PostgreSQL backups",
             options: "to in-place tablespace at before xid lsn name immediate latest exclusive action timeline \
                       accept-loss standby primary restore-command start production instant server-options into \
-                      table",
+                      into-database table",
             examples: &[
                 "# PostgreSQL, to a point in time",
                 "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",

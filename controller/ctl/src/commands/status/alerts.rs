@@ -16,9 +16,8 @@ const WARNING: &str = "warning";
 pub(super) struct Alert {
     severity: String,
     text: String,
-    /// `None` if the controller is too old to explain its warnings.
     #[serde(flatten)]
-    explanation: Option<Explanation>,
+    explanation: Explanation,
 }
 
 row! {
@@ -44,18 +43,19 @@ impl Alert {
         severities: &[String],
         explanations: &[v1::WarningExplanation],
     ) -> Vec<Self> {
-        let alert = |(index, (text, severity)): (usize, (&String, &String))| Self {
-            severity: severity.clone(),
-            text: text.clone(),
-            explanation: explanations.get(index).cloned().map(Explanation::from),
-        };
-        warnings.iter().zip(severities).enumerate().map(alert).collect()
+        let parts = warnings.iter().zip(severities).zip(explanations);
+        parts
+            .map(|((text, severity), explanation)| Self {
+                severity: severity.clone(),
+                text: text.clone(),
+                explanation: explanation.clone().into(),
+            })
+            .collect()
     }
 
     /// Whether this is the problem `code` of `subject`.
     pub(super) fn is(&self, code: &str, subject: &str) -> bool {
-        (self.explanation.as_ref())
-            .is_some_and(|found| found.code == code && found.subject.as_deref() == Some(subject))
+        self.explanation.code == code && self.explanation.subject.as_deref() == Some(subject)
     }
 
     /// The alert for a certificate that has a problem.
@@ -65,14 +65,14 @@ impl Alert {
         Some(Self {
             severity: WARNING.into(),
             text: certificate.warning()?,
-            explanation: Some(Explanation {
+            explanation: Explanation {
                 code: "certificate_expires".into(),
                 subject: Some(certificate.title()),
                 title: "Certificate needs renewal".into(),
                 cause: certificate.problem.clone()?,
                 next_step: if is_command { format!("run `{next}`") } else { next },
                 detail: None,
-            }),
+            },
         })
     }
 
@@ -87,14 +87,14 @@ impl Alert {
         Self {
             severity: severity.into(),
             text: format!("{subject}: {cause}; {next_step}"),
-            explanation: Some(Explanation {
+            explanation: Explanation {
                 code: "certificate_expires".into(),
                 subject: Some(subject.into()),
                 title: title.into(),
                 cause,
                 next_step,
                 detail: None,
-            }),
+            },
         }
     }
 
@@ -105,18 +105,17 @@ impl Alert {
 
     /// The problem in a few words, for the first line of `status`.
     pub(super) fn summary(&self) -> String {
-        let Some(Explanation { subject, title, .. }) = &self.explanation else {
-            return self.text.clone();
-        };
+        let Explanation { subject, title, .. } = &self.explanation;
         let subject = subject.as_ref().map(|subject| format!(" ({subject})"));
         escape(&format!("{title}{}", subject.unwrap_or_default()))
     }
 
     /// Every problem starts with the label `warning`, whatever its severity, because scripts search for that.
     fn lines(&self, is_explained: bool) -> String {
-        let Some(explanation) = self.explanation.as_ref().filter(|_| is_explained) else {
+        if !is_explained {
             return format!("warning    {}\n", self.text);
-        };
+        }
+        let explanation = &self.explanation;
         let mut text = match self.severity.as_str() {
             WARNING => format!("warning    {}\n", escape(&explanation.title)),
             severity => format!("warning    {} ({severity})\n", escape(&explanation.title)),
@@ -159,7 +158,7 @@ mod tests {
     use clap::Parser as _;
 
     /// A status with `count` problems, of which the first is critical.
-    fn status(count: usize, is_explained: bool) -> Status {
+    fn status(count: usize) -> Status {
         let explanation = v1::WarningExplanation {
             code: "backup_failed".into(),
             subject: "web1/a".into(),
@@ -171,7 +170,10 @@ mod tests {
         let wire = v1::StatusResponse {
             cluster: vec![1; 16].into(),
             warnings: vec!["web1/a: write: full".into(); count],
-            explanations: vec![explanation; if is_explained { count } else { 0 }],
+            explanations: vec![explanation; count],
+            severities: (0..count)
+                .map(|index| if index == 0 { CRITICAL } else { WARNING }.into())
+                .collect(),
             broken: 1,
             ..v1::StatusResponse::default()
         };
@@ -180,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_problem_has_a_title_a_cause_a_next_step_and_a_detail() {
-        let one = status(1, true);
+        let one = status(1);
         let text = one.alert_lines(false);
         assert_eq!(
             text.lines().collect::<Vec<_>>(),
@@ -194,7 +196,7 @@ mod tests {
         assert_eq!(one.alerts[0].summary(), "Backup failed (web1/a)");
         assert_eq!(serde_json::json!(one.alerts)[0]["next_step"], "add storage");
 
-        let many = status(EXPLAINED_MAX + 1, true);
+        let many = status(EXPLAINED_MAX + 1);
         assert!(
             many.alert_lines(false)
                 .ends_with("\nwarning    web1/a: write: full\n")
@@ -202,17 +204,6 @@ mod tests {
         assert_eq!(
             many.alert_lines(true).matches("next: ").count(),
             EXPLAINED_MAX + 1
-        );
-    }
-
-    #[test]
-    fn the_warnings_of_an_older_controller_are_shown_unchanged() {
-        let status = status(1, false);
-        assert_eq!(status.alert_lines(false), "warning    web1/a: write: full\n");
-        assert_eq!(status.alerts[0].summary(), "web1/a: write: full");
-        assert_eq!(
-            serde_json::json!(status.alerts),
-            serde_json::json!([{"severity": "critical", "text": "web1/a: write: full"}])
         );
     }
 

@@ -13,6 +13,11 @@ fn the_text_names_stores_and_warnings() {
             ..Default::default()
         }],
         warnings: vec!["clock".into()],
+        severities: vec!["warning".into()],
+        explanations: vec![v1::WarningExplanation {
+            title: "clock".into(),
+            ..Default::default()
+        }],
         ..v1::StatusResponse::default()
     };
     let status = Status::try_from(wire).unwrap();

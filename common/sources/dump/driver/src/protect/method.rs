@@ -5,7 +5,7 @@ use super::{
     saved::{Method, Remote, Scope, Source},
 };
 use crate::source::{DumpHost, TEMPORARY_PREFIXES, try_slot};
-use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef};
+use holdfast_core::{ErrorKind, Result, SourceRef};
 use holdfast_driver_postgres::source::{hosts::Hosts, max_replay, remote};
 use holdfast_dump::{
     Client, Server, Settings, Tls,

@@ -5,7 +5,7 @@ use super::{
     saved::{Saved, Scope},
 };
 use crate::source::{self, DumpHost};
-use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault};
 use holdfast_driver_postgres::source::hosts::{Hosts, Records};
 use holdfast_engine::setup::protect::{host::LocalHost, plan::Plan, record::Record, refusal, withdrawal};
 use holdfast_net::retry::Backoff;

@@ -9,7 +9,7 @@ use super::{
     prober::{Probes, marker_interval},
     saved,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result, StreamPosition, fault};
+use holdfast_core::{ErrorKind, Result, StreamPosition, fault};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::changes::{
     backlog::Backlog,

@@ -1,6 +1,6 @@
 //! Creates and drops logical replication slots, and runs the queries of the follower's own connections.
 
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault};
 use holdfast_driver_postgres::source::{LogicalConnection, slot_name};
 use holdfast_dump::{Client, DumpError, Server};
 use serde::de::DeserializeOwned;

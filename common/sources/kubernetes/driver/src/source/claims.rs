@@ -1,7 +1,7 @@
 //! Backs up the contents of the claims on the agent's node, with the hooks of their Pods.
 
 use super::directory::{Directory, check_readable, locate};
-use holdfast_core::{ErrorKind, HasKind as _, Result, UnixMillis, count_of, escape, fault};
+use holdfast_core::{ErrorKind, Result, UnixMillis, count_of, escape, fault};
 use holdfast_driver_files::source as files;
 use holdfast_driver_volumes::source::{
     pending::{Entry, Pending},

@@ -14,8 +14,8 @@ use crate::{
     source::DEFAULT_PORT,
 };
 use holdfast_core::{
-    Code, ErrorKind, Fault, HasKind as _, Result, SourceRef, count_of, fault, format_size,
-    limits::LISTED_PROBLEMS_MAX, shell,
+    Code, ErrorKind, Fault, Result, SourceRef, count_of, fault, format_size, limits::LISTED_PROBLEMS_MAX,
+    shell,
 };
 use holdfast_engine::{
     config::drop_in,
@@ -339,10 +339,10 @@ mod tests {
             dir: "/srv/pg".into(),
         });
         assert_eq!(error.kind, ErrorKind::Conflict);
-        assert!(error.to_string().contains("--in-place"), "{error}");
+        assert!(error.message_with_hint().contains("--in-place"), "{error}");
         assert!(
             Fault::from(RestoreError::Interrupted)
-                .to_string()
+                .message_with_hint()
                 .contains("--in-place")
         );
     }

@@ -16,7 +16,7 @@ use crate::restore::{
     Until, WalJournal as _, scratch_settings,
 };
 use collations::CollationMismatches;
-use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase},

@@ -5,7 +5,7 @@ use crate::{
     detect::PostgresServer,
     source::{rows::IS_COUNTED, server_error},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_engine::setup::protect::{
     account::run_as,
     denied,

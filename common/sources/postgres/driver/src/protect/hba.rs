@@ -6,7 +6,7 @@ use super::{
     role::{admits, shared_marker},
 };
 use crate::{detect::PostgresServer, source::rows::DATABASES_MAX};
-use holdfast_core::{HasKind as _, Result};
+use holdfast_core::Result;
 use holdfast_engine::{
     config::drop_in::path_text,
     running::RunningAgent,

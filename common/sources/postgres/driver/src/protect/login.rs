@@ -9,7 +9,7 @@ use super::{
     role::{Role, Roles, shared_marker},
 };
 use crate::{config::ClusterConfig, source::test_login};
-use holdfast_core::{ErrorKind, HasKind as _, Result, SourceRef};
+use holdfast_core::{ErrorKind, Result, SourceRef};
 use holdfast_engine::{
     setup::protect::{
         host::Host,

@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use bytes::{Bytes, BytesMut};
-use holdfast_core::{Clock as _, ErrorKind, Fault, HasKind as _, Result, SystemClock};
+use holdfast_core::{Clock as _, ErrorKind, Fault, Result, SystemClock};
 use holdfast_postgres::{
     Authentication, Leg, Lsn, ServerIdentity, ServerMessage, TimelineHistory, TimelineId, standby_status,
 };

@@ -7,7 +7,7 @@ use super::{
     node, stale_standby,
 };
 use crate::{
-    config::{ServerFiles, uses_replication},
+    config::{CLUSTERS, STANDBYS, ServerFiles, uses_replication},
     source::{
         self as postgres, BackupContext, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup,
         WalFollower,
@@ -19,6 +19,7 @@ use holdfast_core::{
     fault::{self, Origin},
 };
 use holdfast_engine::{
+    config::AnyTable,
     driver::AgentDriver,
     engine::Outcome,
     follow::FollowerContext,
@@ -39,6 +40,10 @@ use std::{path::Path, sync::Arc};
 const ISOLATED_OWNER: &str = "postgres";
 
 impl AgentDriver for crate::Driver {
+    fn tables(&self) -> Vec<&'static dyn AnyTable> {
+        vec![&CLUSTERS, &STANDBYS]
+    }
+
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         let Work::Postgres(spec) = work else {
             return Err(unsupported(work.kind()));

@@ -32,7 +32,7 @@ use crate::config::{ServerFiles, ServerSettings, cluster_of};
 use concerns::{Findings, finding, leftover_findings, settings_findings, streaming_findings};
 use fork::Fork;
 use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Result, SourceRef,
+    ErrorKind, Fault, Result, SourceRef,
     fault::{self, Origin},
 };
 use holdfast_engine::{

@@ -1,7 +1,7 @@
 //! Reads the files of a Redis server on this host: the RDB snapshot for the backup method `bgsave`, and the append-only
 //! file (AOF) for the method `aof`. An AOF consists of several files, its *parts*, which a manifest lists.
 
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::selection::check_allowed;
 use holdfast_fs::{open_file, place_of};
 use holdfast_redis::{Connection, Info, RedisError, aof, rdb};

@@ -1,6 +1,6 @@
 //! Describes the side effects of a backup on a server that writes the RDB file to its own disk.
 
-use holdfast_core::{Fault, HasKind as _};
+use holdfast_core::Fault;
 use holdfast_redis::{Connection, Method, RedisError};
 
 /// The settings of a server that matter for a save.

@@ -11,7 +11,7 @@ use bollard::{
     query_parameters::ListVolumesOptions,
 };
 use futures::StreamExt as _;
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, escape, fault};
+use holdfast_core::{ErrorKind, Fault, Result, escape, fault};
 use holdfast_engine::cancel::{CANCEL_POLL_INTERVAL, cancelled};
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,7 @@
 //! Reads data while its applications are suspended, and resumes them in every case.
 
 use super::{client::failure, pending::Pending};
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_engine::{
     cancel::CANCEL_POLL_INTERVAL,
     engine::Outcome,

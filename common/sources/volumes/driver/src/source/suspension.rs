@@ -7,7 +7,7 @@ use super::{
     pending::{Action, Entry, Pending},
 };
 use crate::config::{ExecConfig, Quiesce, VolumesConfig};
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The labels of containers that systemd, Swarm or Kubernetes replaces or removes when they stop.

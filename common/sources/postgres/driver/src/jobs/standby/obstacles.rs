@@ -6,7 +6,7 @@ use crate::{
     restore::{self as postgres, StandbyGap, StandbyPosition},
     source::will_confirm,
 };
-use holdfast_core::{Fault, HasKind as _, Result, fault};
+use holdfast_core::{Fault, Result, fault};
 use holdfast_engine::{job_context::JobContext, restore_job::journal, sources};
 use holdfast_proto::v1::CheckFinding;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 
 use super::queries::Server;
 use crate::source::column;
-use holdfast_core::{ErrorKind, HasKind as _, Result};
+use holdfast_core::{ErrorKind, Result};
 use std::collections::HashSet;
 
 /// Maximum number of index names held in memory. No real cluster comes close.

@@ -5,7 +5,7 @@
 
 use super::queries::Server;
 use crate::{restore::Network, source::column};
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use std::collections::BTreeSet;
 
 /// Lists the *connectors*: foreign data wrappers, `dblink` and untrusted languages, which let SQL statements connect to

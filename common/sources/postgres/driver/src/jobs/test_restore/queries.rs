@@ -7,7 +7,7 @@ use crate::{
     restore::scratch_settings,
     source::{Session, column},
 };
-use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, count_of, fault};
+use holdfast_core::{Code, ErrorKind, Fault, Result, count_of, fault};
 use holdfast_engine::test_restore::findings::Findings;
 use holdfast_proto::v1::TableRows;
 use std::{

@@ -33,7 +33,7 @@ use crate::{
 };
 use archives::{Archives, ClusterFormat};
 use holdfast_core::{
-    Clock as _, ErrorKind, Fault, HasKind as _, Result, SystemClock,
+    Clock as _, ErrorKind, Fault, Result, SystemClock,
     fault::{self, Origin},
 };
 use holdfast_engine::{

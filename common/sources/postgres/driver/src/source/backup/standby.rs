@@ -154,7 +154,6 @@ pub(crate) async fn streaming_finding(request: &BackupContext) -> Result<Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::HasKind as _;
 
     const START: Lsn = Lsn(0x300_0028);
 

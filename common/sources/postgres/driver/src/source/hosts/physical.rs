@@ -12,7 +12,7 @@ use crate::{
     },
 };
 use async_trait::async_trait;
-use holdfast_core::{HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_dump::hosts::{HostState, STATE_TIMEOUT};
 use holdfast_postgres::RESTORED_SETTING;
 use std::{path::Path, sync::Arc};

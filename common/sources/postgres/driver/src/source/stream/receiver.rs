@@ -11,8 +11,7 @@
 use super::{archiver::Archiver, pacing::Pacing, segment_file::SegmentFile, withheld::Withheld};
 use crate::source::connection::{ReplicationConnection, failure, server_error, unavailable};
 use holdfast_core::{
-    Clock as _, ErrorKind, Fault, HasKind as _, Result, SourceRef, StreamId, StreamPosition, SystemClock,
-    UnixMillis, fault,
+    Clock as _, ErrorKind, Fault, Result, SourceRef, StreamId, StreamPosition, SystemClock, UnixMillis, fault,
 };
 use holdfast_engine::{
     follow::{FollowerContext, FollowerState},

@@ -11,7 +11,7 @@ use crate::{
         session::{Session, column},
     },
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault};
 use holdfast_engine::{blocking::blocking, setup::protect::record::login_name};
 use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
 use std::{

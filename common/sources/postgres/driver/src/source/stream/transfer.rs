@@ -18,8 +18,7 @@ use crate::{
     },
 };
 use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Result, SourceRef, StreamPosition, UnixMillis,
-    limits::JOURNAL_NAMES_ASKED,
+    ErrorKind, Fault, Result, SourceRef, StreamPosition, UnixMillis, limits::JOURNAL_NAMES_ASKED,
 };
 use holdfast_engine::{
     follow::{FollowerContext, Gap},

@@ -16,7 +16,7 @@ mod unfinished;
 pub(super) use spooling::Spooling;
 
 use super::cluster_files::{Candidate, ClusterFiles, Stamp};
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault, limits::JOURNAL_PAGE_FILES};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault, limits::JOURNAL_PAGE_FILES};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,

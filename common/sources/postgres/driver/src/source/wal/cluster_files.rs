@@ -3,7 +3,7 @@
 //! The *client* is the `wal push` command that the server runs. It specifies the data directory, which the agent checks
 //! against `agent.toml`.
 
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_engine::{
     journal::{FileMetadata, PageFile},
     selection::{open_allowed, open_beneath},

@@ -9,7 +9,7 @@ use super::{
     tmpfiles::ClientTmpFile,
 };
 use crate::restore::WalJournal as _;
-use holdfast_core::{ErrorKind, HasKind as _, Result, SnapshotId, SourceRef, fault, limits};
+use holdfast_core::{ErrorKind, Result, SnapshotId, SourceRef, fault, limits};
 use holdfast_engine::{blocking::blocking, journal::wire, remote::data_client, state::State};
 use holdfast_net::{
     client::{ClientTls, ConnectOptions, Connection, connect_pool},

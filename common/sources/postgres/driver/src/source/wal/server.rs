@@ -14,7 +14,7 @@ use super::{
     tmpfiles::ClientTmpFile,
 };
 use crate::config::{CLUSTERS, archiving_section, not_a_member, section_of};
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Name, NameError, Result, SourceRef, fault};
+use holdfast_core::{ErrorKind, Fault, Name, NameError, Result, SourceRef, fault};
 use holdfast_engine::{blocking::blocking, config::Config, state::State};
 use holdfast_net::client::ClientTls;
 use std::{

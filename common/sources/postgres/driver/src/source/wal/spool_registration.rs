@@ -5,7 +5,7 @@
 //! the controllers remain unreachable. The agent then keeps spooling, as it does while disconnected, because the
 //! server's disk would otherwise fill up.
 
-use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Result, fault};
 use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 

@@ -12,8 +12,7 @@
 use super::{cluster_files::Candidate, direct_io::DirectWriter};
 use bytes::Bytes;
 use holdfast_core::{
-    ChunkId, Clock as _, ErrorKind, Fault, HasKind as _, PackId, Result, SnapshotId, SystemClock, fault,
-    limits::PACK_MAX,
+    ChunkId, Clock as _, ErrorKind, Fault, PackId, Result, SnapshotId, SystemClock, fault, limits::PACK_MAX,
 };
 use holdfast_engine::{
     journal::{FileMetadata, SealedFile, Sealing, piece_lengths},

@@ -7,7 +7,7 @@ use crate::protect::{
     backlog, conf,
     user::{self, Hash},
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::setup::protect::{
     conflict, denied,
     plan::Plan,

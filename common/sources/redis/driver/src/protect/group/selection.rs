@@ -10,7 +10,7 @@ use crate::{
         conf, location,
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _, Result, shell};
+use holdfast_core::{ErrorKind, Result, shell};
 use holdfast_engine::{
     config::drop_in::config_option,
     setup::protect::{

@@ -5,7 +5,7 @@
 
 use super::Archive;
 use crate::source::wal::cluster_files::ClusterFiles;
-use holdfast_core::{HasKind as _, Result, limits::JOURNAL_NAMES_ASKED};
+use holdfast_core::{Result, limits::JOURNAL_NAMES_ASKED};
 use holdfast_engine::blocking::blocking;
 use holdfast_net::{
     client::{ConnectOptions, connect},

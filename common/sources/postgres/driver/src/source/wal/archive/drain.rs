@@ -15,7 +15,7 @@ use crate::source::wal::{
     spooled_file::{SpooledFile, is_damage},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::{
     blocking::blocking,
     journal::{PageSession, Session, is_session_ended},

@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Result,
+    ErrorKind, Fault, Result,
     fault::{self, Origin},
 };
 use holdfast_engine::blocking::blocking;

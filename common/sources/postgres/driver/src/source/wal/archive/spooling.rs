@@ -13,7 +13,7 @@ use crate::source::wal::{
     spool::{SpoolEntry, SpoolUsage},
     spooled_file::is_damage,
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef, fault, limits::JOURNAL_NAMES_ASKED};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault, limits::JOURNAL_NAMES_ASKED};
 use holdfast_engine::blocking::blocking;
 use holdfast_net::{
     client::{ConnectOptions, Connection, connect},

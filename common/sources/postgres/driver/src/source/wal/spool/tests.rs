@@ -1,7 +1,7 @@
 //! Tests of a spool in a real directory: round trips, detection of disk damage, and the size limit.
 
 use super::*;
-use holdfast_core::{HasKind as _, VaultId};
+use holdfast_core::VaultId;
 use holdfast_postgres::{SegmentSize, WalFile};
 use holdfast_repo::PackDirectory;
 use std::io::Read as _;
