@@ -53,6 +53,10 @@ pub struct Proposal {
     /// objects which the command registers.
     #[serde(default, skip_serializing_if = "Replication::is_empty")]
     pub replication: Replication,
+    /// Whether the audit log records the outcomes of jobs and the changed values of settings. The entries of earlier
+    /// versions lack it, so that their replay produces the same log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub audits_outcomes: bool,
 }
 
 impl Proposal {

@@ -10,7 +10,7 @@ use crate::{
     model::{CLUSTER_LEVEL, JobWork},
     query::Queries,
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, Code};
 
 /// Adds followed sources, range entries and snapshot positions.
 pub(crate) const STREAMS: u8 = 2;
@@ -42,6 +42,8 @@ pub(crate) fn adapt(view: &impl Queries, mut command: Command) -> Result<Command
     if let Command::FinishJob { outcome, .. } = &mut command
         && in_force(view)? < OUTCOMES
     {
+        // Without their codes, these would repeat the job's error.
+        outcome.findings.retain(|finding| !matches!(finding.code, Some(Code::NotRestoreTarget | Code::NoSuchPath)));
         outcome
             .findings
             .iter_mut()

@@ -7,12 +7,14 @@ use crate::{
     policies::CompiledPolicy,
 };
 use holdfast_core::Name;
+use holdfast_proto::protocol;
 
 /// Why no agent can start a test now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     Scheduled,
     Offline,
+    Outdated,
     NotEnabled,
     Pressure,
     /// The agent has another job, the cluster runs as many tests as it may, or the policy's window is closed.
@@ -27,6 +29,7 @@ impl Obstacle {
         match self {
             Self::Scheduled => "waiting for the `test_restore` schedule of the policy",
             Self::Offline => "the agent is not connected",
+            Self::Outdated => "the agent needs an upgrade",
             Self::NotEnabled => {
                 "no test restore is scheduled; set `test_restores = \"automatic\"` in agent.toml"
             }
@@ -43,7 +46,7 @@ impl Obstacle {
     /// What to do if it lasts; `None` if it is intended, or reported as another problem.
     pub fn remedy(self) -> Option<&'static str> {
         match self {
-            Self::Scheduled | Self::Offline | Self::NotEnabled => None,
+            Self::Scheduled | Self::Offline | Self::Outdated | Self::NotEnabled => None,
             Self::Pressure => Some(
                 "set `test_agent` or a `test_restore` schedule in the policy, or raise `test_pressure_limit` in agent.toml",
             ),
@@ -79,6 +82,8 @@ impl<'a> Testers<'a> {
             Some(_) => (Vec::new(), Obstacle::TestAgentLacksKeys),
         };
         agents.retain(|agent| fleet.is_connected(agent));
+        let absence = if agents.is_empty() { absence } else { Obstacle::Outdated };
+        agents.retain(|agent| fleet.protocol(agent).is_none_or(|number| number >= protocol::CURRENT));
         Ok(Self {
             agents,
             absence,

@@ -209,6 +209,7 @@ fn records() -> Fallible {
         actor: Actor::Admin(name("alice")),
         on_behalf_of: None,
         trace: String::new(),
+ audits_outcomes: false,
         command: Command::Init { meta: meta() },
     };
     record(1, "init", &proposal)?;

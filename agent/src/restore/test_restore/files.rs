@@ -2,7 +2,7 @@
 
 use super::databases;
 use crate::kinds;
-use holdfast_core::{Code, Result, count_of, fault};
+use holdfast_core::{Code, Result, count_of, fault, Fault};
 use holdfast_engine::{
     job_context::JobContext,
     restore::describe_problems,
@@ -53,7 +53,7 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
         Err(error) if verdict::is_snapshot_fault(&error) => {
             return Ok(verdict::failed(report, findings, &error));
         }
-        restored => restored?,
+        restored => restored.map_err(without_hint)?,
     };
     (report.bytes, report.restore_ms) = (restored.bytes, restore_ms);
     let result = if restored.problems.count > 0 {
@@ -110,7 +110,7 @@ pub(super) async fn check_trees(
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..restore_job::options(context, &Arc::default(), false)
     };
-    let restored = restore(snapshot, &target, options).await?;
+    let restored = restore(snapshot, &target, options).await.map_err(without_hint)?;
     if restored.problems.count > 0 {
         findings.not_run("sqlite", describe_problems(&restored));
         return Ok(());
@@ -146,3 +146,9 @@ pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> 
     let need = headroom::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
     headroom::check_space(need, scratch)
 }
+
+/// The hints of a restore advise options that a test does not have.
+fn without_hint(error: holdfast_restore::RestoreError) -> Fault {
+    Fault { hint: None, ..error.into() }
+}
+

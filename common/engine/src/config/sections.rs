@@ -1,13 +1,10 @@
 //! The `[TABLE.NAME]` sections of `agent.toml` whose types belong to a source kind.
 
 use super::Config;
-use holdfast_core::{Name, nearest, nearest_in};
-use serde::{
-    Deserialize as _,
-    de::{DeserializeOwned, Error as _},
-};
-use std::{any::Any, collections::BTreeMap, fmt::Debug, sync::Arc};
-use toml::de::{DeTable, Deserializer, Error, ValueDeserializer};
+use holdfast_core::Name;
+use serde::{Deserialize as _, Deserializer as _, de::{DeserializeOwned, Visitor}};
+use std::{any::Any, collections::BTreeMap, fmt::Debug, sync::Arc, ops::Range};
+use toml::{de::{DeTable, Deserializer, Error, ValueDeserializer, DeValue}, Spanned};
 
 /// The tables that a configuration file may have.
 pub type Tables = &'static [&'static dyn AnyTable];
@@ -123,20 +120,15 @@ impl Sections {
                 sections.parsed.insert(table.key(), table.parse(value.into())?);
             }
         }
-        let keys: Vec<_> = file.get_ref().keys().cloned().collect();
-        let settings = T::deserialize(Deserializer::from(file)).map_err(|error| {
-            // The error for an unknown key lists only the keys of `T`.
-            let unknown = keys
-                .iter()
-                .find(|key| Some(key.span()) == error.span() && nearest_in(error.message()).is_none());
-            let known =
-                unknown.and_then(|key| nearest(key.get_ref(), tables.iter().map(|table| table.key())));
-            match (unknown, known) {
-                (Some(key), Some(known)) => {
-                    Error::custom(format!("unknown section `{key}`; did you mean `{known}`?"))
-                }
-                _ => error,
+        let keys: Vec<_> = file.get_ref().keys().map(Spanned::span).collect();
+        let settings = T::deserialize(Deserializer::from(file)).map_err(|error| match error.span() {
+            // An unknown key. The error lists only the keys of `T`.
+            Some(span) if keys.contains(&span) && error.message().starts_with("unknown field") => {
+                let mut known = error.message().to_owned();
+                known.extend(tables.iter().map(|table| format!(", `{}`", table.key())));
+                error_at(span, known).unwrap_or(error)
             }
+            _ => error,
         })?;
         Ok((settings, sections))
     }
@@ -151,6 +143,26 @@ impl Sections {
         }
         Ok(())
     }
+}
+
+/// An error with a position, which only a deserializer can set.
+fn error_at(span: Range<usize>, message: String) -> Option<Error> {
+    struct Refusal(String);
+
+    impl Visitor<'_> for Refusal {
+        type Value = ();
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("no value")
+        }
+
+        fn visit_bool<E: serde::de::Error>(self, _: bool) -> Result<(), E> {
+            Err(E::custom(self.0))
+        }
+    }
+
+    let value = ValueDeserializer::from(Spanned::new(span, DeValue::Boolean(true)));
+    value.deserialize_any(Refusal(message)).err()
 }
 
 #[cfg(test)]

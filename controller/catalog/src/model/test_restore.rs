@@ -132,10 +132,7 @@ impl TestSummary {
         }
         let about_data = (findings.iter())
             .filter(|finding| {
-                !matches!(
-                    finding.code(),
-                    Code::Schema | Code::LaterWal | Code::TestHost | Code::Note
-                )
+                !finding.is_note() && !matches!(finding.code(), Code::Schema | Code::LaterWal | Code::TestHost)
             })
             .map(|finding| format!("{}: {}", finding.what, finding.why));
         let text = about_data.collect::<Vec<_>>().join("; ");

@@ -130,7 +130,6 @@ fn outdated_agents_are_reported_and_get_only_the_jobs_that_they_understand() {
             hello(0, version),
             Arc::default(),
         ));
-        cluster.wait_connected(agent);
         let problem = format!("agent {agent} has version {version}, and runs no {missing}");
         wait::until("the problem", || {
             cluster

@@ -148,6 +148,7 @@ macro_rules! service {
 
 service!(Control, "holdfast.v1.ControlService");
 service!(Data, "holdfast.v1.DataService");
+service!(Streams, "holdfast.v1.StreamService");
 
 /// Puts the fake controller between the administrator's commands and the real one, until the runtime is dropped.
 fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
@@ -173,7 +174,7 @@ fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
             .await
             .unwrap();
         let address = server.local_addr().unwrap().to_string();
-        let routes = Routes::new(Control(fake.clone())).add_service(Data(fake));
+        let routes = Routes::new(Control(fake.clone())).add_service(Data(fake.clone())).add_service(Streams(fake));
         tokio::spawn(server.serve(routes, CancellationToken::new()));
         address
     });

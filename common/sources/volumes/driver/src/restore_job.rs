@@ -352,7 +352,7 @@ fn refusal(target: &Target, error: &Fault) -> Fault {
     };
     failure(
         kind,
-        format!("volume {}: {error}; nothing was restored", target.name),
+        format!("volume {}: {}; nothing was restored", target.name, error.message_with_hint()),
     )
 }
 
@@ -361,8 +361,8 @@ fn refusal(target: &Target, error: &Fault) -> Fault {
 fn interrupted(snapshot: &Snapshot, target: &Target, error: &Fault, done: &[String]) -> Fault {
     let root = &snapshot.root().clear;
     let mut text = format!(
-        "volume {}: {error}; it may be incomplete, so repeat the restore of {}@{} with --replace before you use it",
-        target.name, root.source, root.snapshot
+        "volume {}: {}; it may be incomplete, so repeat the restore of {}@{} with --replace before you use it",
+        target.name, error.message_with_hint(), root.source, root.snapshot
     );
     if !done.is_empty() {
         text += &format!("; already restored: {}", done.join(", "));

@@ -27,12 +27,13 @@ const OPEN_MAX: usize = 100;
 /// Maximum size of an operation's details, in bytes.
 const DETAILS_MAX: usize = 64 * 1024;
 /// The actions that an `Exemption` covers: those needed to restore and to resume backups after a takeover.
-const RECOVERY_ACTIONS: [&str; 7] = [
+const RECOVERY_ACTIONS: [&str; 8] = [
     "store.take-over",
     "store.claim",
     "agent.replace",
     "token.create",
     "restore.run",
+    "undo.run",
     "plan.run",
     "plan.resume",
 ];

@@ -1,14 +1,6 @@
 //! The values of a setting before and after an entry, for the audit log. Settings contain no credentials.
 
-use crate::{
-    command::Command,
-    error::Result,
-    level,
-    model::{GroupChange, ReplicaChange},
-    query::{Queries, groups::GroupQueries as _},
-    recovery::{RecoveryChange, RecoveryQueries as _},
-    settings::SettingsChange,
-};
+use crate::{command::Command, error::Result, model::{GroupChange, ReplicaChange}, query::{Queries, groups::GroupQueries as _}, recovery::{RecoveryChange, RecoveryQueries as _}, settings::SettingsChange};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,9 +62,7 @@ impl Setting {
             }
             _ => return Ok(None),
         };
-        if level::in_force(view)? < level::OUTCOMES {
-            return Ok(None);
-        }
+        
         Ok(document.map(|document| {
             let mut values = BTreeMap::new();
             flatten("", &document, &mut values);

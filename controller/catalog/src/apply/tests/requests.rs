@@ -50,6 +50,25 @@ fn operator_commands_and_refusals_are_audited_in_a_hash_chain() {
 }
 
 #[test]
+fn the_replay_of_an_earlier_entry_adds_no_outcome() {
+    let mut world = World::new();
+    world.propose(Actor::Admin(name("alice")), None, create_job(1));
+    let mut entry = serde_json::json!({
+        "time": world.time, "actor": Actor::Admin(name("alice")), "trace": "",
+        "command": Command::CancelJob { job: JobId([1; 16]) },
+    });
+    let actions = |entry: &serde_json::Value| {
+        let mut txn = Txn::new(&world.kv);
+        apply(&mut txn, 99, &serde_json::from_value(entry.clone()).unwrap()).unwrap();
+        let records = txn.audit(None, 100).unwrap().items;
+        Vec::from_iter(records.into_iter().map(|record| record.action))
+    };
+    assert_eq!(actions(&entry), ["job.cancel", "backup.run"]);
+    entry["audits_outcomes"] = true.into();
+    assert_eq!(actions(&entry), ["job.cancel", "backup.finish", "backup.run"]);
+}
+
+#[test]
 fn a_person_is_recorded_beside_the_actor() {
     let world = World::new();
     let proposal = Proposal {
@@ -59,6 +78,7 @@ fn a_person_is_recorded_beside_the_actor() {
         actor: Actor::Admin(name("alice")),
         on_behalf_of: Some("ann@example.com".into()),
         trace: String::new(),
+ audits_outcomes: true,
         command: create_job(1),
         replication: Default::default(),
     };

@@ -88,7 +88,9 @@ fn people_act_by_their_groups_and_are_named_in_the_audit_log() {
         audited(&cluster),
         [
             "user/console for olga@example.com: backup.run",
+            "user/console for olga@example.com: backup.finish",
             "user/console for otto%20%C3%B6@example.com: test-restore.run",
+            "user/console for otto%20%C3%B6@example.com: test-restore.finish",
             "user/console for olga@example.com: job.cancel",
         ]
     );
