@@ -14,7 +14,8 @@ pub enum Destination {
     /// A running server, by its address or by its section in `agent.toml`.
     Server {
         name: String,
-        database: Option<String>,
+        /// Empty if the kind has no databases, or the server's configuration selects one.
+        databases: Vec<String>,
     },
     /// The standard input of a command.
     Command,
@@ -24,12 +25,13 @@ impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory { path } => write!(f, "directory {}", escape(path)),
-            Self::Server { name, database: None } => write!(f, "server {}", escape(name)),
-            Self::Server {
-                name,
-                database: Some(database),
-            } => {
-                write!(f, "database {} on server {}", escape(database), escape(name))
+            Self::Server { name, databases } => {
+                let names = escape(&databases.join(", "));
+                match databases.len() {
+                    0 => write!(f, "server {}", escape(name)),
+                    1 => write!(f, "database {names} on server {}", escape(name)),
+                    _ => write!(f, "databases {names} on server {}", escape(name)),
+                }
             }
             Self::Command => f.write_str("the command of --into-command"),
         }
@@ -47,10 +49,12 @@ pub enum Point {
     Time {
         time: Time,
     },
-    /// All stored changes. The last of them arrived at this time.
-    Latest {
-        time: Option<Time>,
+    /// This time, or an earlier one if the stream does not reach it and the user has accepted that.
+    AtMost {
+        time: Time,
     },
+    /// As far as the stored changes lead. Only the replay determines that time.
+    Latest,
     Lsn {
         lsn: Lsn,
     },
@@ -69,9 +73,9 @@ impl fmt::Display for Point {
         match self {
             Self::Snapshot { time } => write!(f, "{time}, the end of the snapshot"),
             Self::Time { time } => write!(f, "{time}"),
-            Self::Latest { time: None } => f.write_str("latest; all stored changes are replayed"),
-            Self::Latest { time: Some(time) } => {
-                write!(f, "latest; all changes stored until {time} are replayed")
+            Self::AtMost { time } => write!(f, "{time}, or earlier if the stream does not reach it"),
+            Self::Latest => {
+                f.write_str("latest; the changes after the snapshot are replayed as far as possible")
             }
             Self::Lsn { lsn } => write!(f, "WAL position {lsn}"),
             Self::Transaction { id } => write!(f, "transaction {id}"),

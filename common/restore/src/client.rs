@@ -29,6 +29,17 @@ pub trait ClientDriver: Sync {
         Err(cannot_restore(request.kind))
     }
 
+    /// Reads the databases that a restore into a server writes to, if [`Prepared::database`] is not set. It runs on a
+    /// thread that may block.
+    fn databases(
+        &self,
+        _args: &DumpArgs,
+        _snapshot: &Snapshot,
+        _opener: &mut BlobOpener,
+    ) -> crate::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Set if the kind has a stream that is replayed after its snapshots.
     fn replay(&self) -> Option<&dyn Replay> {
         None

@@ -120,7 +120,11 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     if let Some(reply) = requests::earlier_reply(txn, proposal)? {
         return Ok(reply);
     }
-    let setting = if proposal.audits_outcomes { access::setting::Setting::read(&*txn, &proposal.command)? } else { None };
+    let setting = if proposal.audits_outcomes {
+        access::setting::Setting::read(&*txn, &proposal.command)?
+    } else {
+        None
+    };
     // A refusal rolls back only the changes made after this point.
     txn.begin_command();
     let mut context = Context {
@@ -164,7 +168,7 @@ pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Rep
         actor,
         on_behalf_of: None,
         trace: String::new(),
- audits_outcomes: false,
+        audits_outcomes: false,
         command,
         replication: crate::model::Replication::default(),
     };

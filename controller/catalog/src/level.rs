@@ -10,7 +10,7 @@ use crate::{
     model::{CLUSTER_LEVEL, JobWork},
     query::Queries,
 };
-use holdfast_core::{ErrorKind, Code};
+use holdfast_core::{Code, ErrorKind};
 
 /// Adds followed sources, range entries and snapshot positions.
 pub(crate) const STREAMS: u8 = 2;
@@ -43,7 +43,9 @@ pub(crate) fn adapt(view: &impl Queries, mut command: Command) -> Result<Command
         && in_force(view)? < OUTCOMES
     {
         // Without their codes, these would repeat the job's error.
-        outcome.findings.retain(|finding| !matches!(finding.code, Some(Code::NotRestoreTarget | Code::NoSuchPath)));
+        outcome
+            .findings
+            .retain(|finding| !matches!(finding.code, Some(Code::NotRestoreTarget | Code::NoSuchPath)));
         outcome
             .findings
             .iter_mut()

@@ -82,8 +82,16 @@ impl<'a> Testers<'a> {
             Some(_) => (Vec::new(), Obstacle::TestAgentLacksKeys),
         };
         agents.retain(|agent| fleet.is_connected(agent));
-        let absence = if agents.is_empty() { absence } else { Obstacle::Outdated };
-        agents.retain(|agent| fleet.protocol(agent).is_none_or(|number| number >= protocol::CURRENT));
+        let absence = if agents.is_empty() {
+            absence
+        } else {
+            Obstacle::Outdated
+        };
+        agents.retain(|agent| {
+            fleet
+                .protocol(agent)
+                .is_none_or(|number| number >= protocol::CURRENT)
+        });
         Ok(Self {
             agents,
             absence,

@@ -2,7 +2,7 @@
 
 use super::databases;
 use crate::kinds;
-use holdfast_core::{Code, Result, count_of, fault, Fault};
+use holdfast_core::{Code, Fault, Result, count_of, fault};
 use holdfast_engine::{
     job_context::JobContext,
     restore::describe_problems,
@@ -149,6 +149,8 @@ pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> 
 
 /// The hints of a restore advise options that a test does not have.
 fn without_hint(error: holdfast_restore::RestoreError) -> Fault {
-    Fault { hint: None, ..error.into() }
+    Fault {
+        hint: None,
+        ..error.into()
+    }
 }
-

@@ -2,10 +2,10 @@
 //! this machine or on an agent.
 
 use crate::format;
-use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{Name, SnapshotId, SourceRef};
 use holdfast_driver_postgres::restore::{RecoverTo, RecoveryTarget};
 use holdfast_job::restore::{Destination, Point, Time};
-use holdfast_restore::{Snapshot, StreamReader, replay::StreamReplay, shown};
+use holdfast_restore::{Snapshot, replay::StreamReplay, shown};
 use serde::Serialize;
 use std::{os::unix::ffi::OsStrExt as _, path::Path};
 
@@ -69,20 +69,14 @@ impl Changes<'_> {
         Some(match self {
             Self::None => return None,
             Self::Stream(StreamReplay { options, .. }) if options.before.is_some() => Point::BeforeEvent,
-            Self::Stream(StreamReplay { options, streams }) => match options.until {
-                Some(time) => Point::Time { time: Time(time) },
-                None => Point::Latest {
-                    time: last_record(streams).map(Time),
-                },
+            Self::Stream(StreamReplay { options, .. }) => match options.until.map(Time) {
+                Some(time) if options.accept_loss => Point::AtMost { time },
+                Some(time) => Point::Time { time },
+                None => Point::Latest,
             },
-            Self::Wal(RecoverTo { recovery, journal }) => match &recovery.target {
+            Self::Wal(RecoverTo { recovery, .. }) => match &recovery.target {
                 RecoveryTarget::Immediate => return None,
-                RecoveryTarget::Latest => {
-                    let archived = journal.files().values().map(|file| file.kept_at).max();
-                    Point::Latest {
-                        time: archived.max(last_record(&journal.streams())).map(Time),
-                    }
-                }
+                RecoveryTarget::Latest => Point::Latest,
                 RecoveryTarget::Time(time) => Point::Time {
                     time: Time(time.as_millisecond().try_into().unwrap_or(0)),
                 },
@@ -92,10 +86,6 @@ impl Changes<'_> {
             },
         })
     }
-}
-
-fn last_record(streams: &StreamReader) -> Option<UnixMillis> {
-    streams.spans().iter().map(|span| span.last_time).max()
 }
 
 /// The destination for `--to`.

@@ -2,9 +2,15 @@
 
 use super::Config;
 use holdfast_core::Name;
-use serde::{Deserialize as _, Deserializer as _, de::{DeserializeOwned, Visitor}};
-use std::{any::Any, collections::BTreeMap, fmt::Debug, sync::Arc, ops::Range};
-use toml::{de::{DeTable, Deserializer, Error, ValueDeserializer, DeValue}, Spanned};
+use serde::{
+    Deserialize as _, Deserializer as _,
+    de::{DeserializeOwned, Visitor},
+};
+use std::{any::Any, collections::BTreeMap, fmt::Debug, ops::Range, sync::Arc};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue, Deserializer, Error, ValueDeserializer},
+};
 
 /// The tables that a configuration file may have.
 pub type Tables = &'static [&'static dyn AnyTable];

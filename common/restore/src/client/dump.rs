@@ -3,7 +3,7 @@
 use clap::Args;
 
 /// Options for PostgreSQL dumps, and for tables or a database of a physical backup.
-#[derive(Debug, Default, PartialEq, Eq, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct DumpArgs {
     /// With --into: restore only this table, from a dump or a physical backup. A missing table is created, and existing rows are kept. May be repeated; all tables are restored in one transaction.
     #[arg(long, value_name = "SCHEMA.TABLE", conflicts_with_all = ["to", "paths"], help_heading = "PostgreSQL")]

@@ -473,6 +473,8 @@ fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutco
     job.state = outcome.state;
     job.finished_at = cx.now;
     job.outcome = Some(outcome);
-    if cx.proposal.audits_outcomes { super::access::audit::record_outcome(cx.txn, cx.now, &job)?; }
+    if cx.proposal.audits_outcomes {
+        super::access::audit::record_outcome(cx.txn, cx.now, &job)?;
+    }
     save(cx, job)
 }

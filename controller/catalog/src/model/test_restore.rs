@@ -132,7 +132,8 @@ impl TestSummary {
         }
         let about_data = (findings.iter())
             .filter(|finding| {
-                !finding.is_note() && !matches!(finding.code(), Code::Schema | Code::LaterWal | Code::TestHost)
+                !finding.is_note()
+                    && !matches!(finding.code(), Code::Schema | Code::LaterWal | Code::TestHost)
             })
             .map(|finding| format!("{}: {}", finding.what, finding.why));
         let text = about_data.collect::<Vec<_>>().join("; ");

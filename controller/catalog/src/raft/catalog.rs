@@ -238,7 +238,7 @@ impl Catalog {
             actor,
             on_behalf_of: self.on_behalf_of.clone(),
             trace,
- audits_outcomes: level::in_force(&self.view)? >= level::OUTCOMES,
+            audits_outcomes: level::in_force(&self.view)? >= level::OUTCOMES,
             command,
             replication,
         };

@@ -178,7 +178,8 @@ fn unquoted_values(line: &str) -> Vec<Range<usize>> {
         // A comment starts at a `#` that follows a space.
         let len = item.find(" #").filter(|at| *at > 0).unwrap_or(item.len());
         let item = item[..len].trim_end();
-        let special = item.starts_with(INDICATORS).then(|| start..start + item.len());
+        let is_mapping = item.starts_with(['{', '[']) && item.contains(": ");
+        let special = (item.starts_with(INDICATORS) && !is_mapping).then(|| start..start + item.len());
         return special.into_iter().collect();
     }
     // A value on the same line as its key, such as a schedule.

@@ -2,9 +2,12 @@
 
 use super::{ClusterReportRow, Stats, TestReportRow, limits::LimitsRow, or_dash};
 use crate::output::{columns, short_time};
-use holdfast_client::row;
+use holdfast_client::{restore::Resolved, row};
 use holdfast_core::{Code, JobId, SnapshotId, SourceRef};
-use holdfast_job::finding::Finding;
+use holdfast_job::{
+    finding::Finding,
+    restore::{Destination, Point},
+};
 use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 
@@ -39,6 +42,11 @@ row! {
         /// The PostgreSQL cluster that was restored.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub(crate) postgres: Option<ClusterReportRow> = cluster.map(|report| cluster_row(report, &findings)),
+        /// This field and the next are set only by the command that started the restore.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        destination: Option<Destination> = None,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        recovery_point: Option<Point> = None,
         #[serde(skip)]
         pub(crate) created_millis: u64 = created_at,
     }
@@ -52,6 +60,14 @@ fn cluster_row(report: v1::ClusterReport, findings: &[v1::CheckFinding]) -> Clus
 }
 
 impl JobRow {
+    pub(crate) fn with_resolved(self, resolved: &Resolved) -> Self {
+        Self {
+            destination: Some(resolved.destination.clone()),
+            recovery_point: Some(resolved.recovery_point.clone()),
+            ..self
+        }
+    }
+
     /// Whether the job has reached its final state.
     pub(crate) fn is_over(&self) -> bool {
         matches!(

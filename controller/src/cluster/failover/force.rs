@@ -112,7 +112,7 @@ impl LocalMember {
             actor,
             on_behalf_of: None,
             trace: String::new(),
- audits_outcomes: false,
+            audits_outcomes: false,
             command: Command::Split(SplitChange::Force {
                 id: self.id(),
                 generation,

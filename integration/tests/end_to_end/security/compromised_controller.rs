@@ -174,7 +174,9 @@ fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
             .await
             .unwrap();
         let address = server.local_addr().unwrap().to_string();
-        let routes = Routes::new(Control(fake.clone())).add_service(Data(fake.clone())).add_service(Streams(fake));
+        let routes = Routes::new(Control(fake.clone()))
+            .add_service(Data(fake.clone()))
+            .add_service(Streams(fake));
         tokio::spawn(server.serve(routes, CancellationToken::new()));
         address
     });

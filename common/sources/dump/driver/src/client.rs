@@ -10,9 +10,13 @@ use crate::{
 use async_trait::async_trait;
 use holdfast_core::{Result, fault::invalid};
 use holdfast_driver_postgres::restore::recovery_spec;
-use holdfast_dump::{Server, ServerConfig, table::Triggers};
+use holdfast_dump::{
+    Server, ServerConfig,
+    manifest::{self, Manifest},
+    table::Triggers,
+};
 use holdfast_restore::{
-    RestoreError, Snapshot,
+    BlobOpener, RestoreError, Snapshot,
     client::{ClientDriver, DumpArgs, Events, Prepared, Request, ServerArgs, absolute, to_json},
     replay::{Position, Replay, ReplayOptions},
     undo::driver::Undoer,
@@ -23,6 +27,24 @@ use std::sync::Arc;
 impl ClientDriver for Driver {
     fn prepare(&self, request: &Request<'_>) -> Result<Prepared> {
         prepare(request, None)
+    }
+
+    fn databases(
+        &self,
+        args: &DumpArgs,
+        snapshot: &Snapshot,
+        opener: &mut BlobOpener,
+    ) -> Result<Vec<String>, RestoreError> {
+        let json = snapshot.read_small(opener, manifest::PATH.as_bytes(), manifest::LEN_MAX)?;
+        let mut databases = Manifest::parse(&json.unwrap_or_default())?.databases;
+        if !args.table.is_empty() {
+            databases.retain(|database| !database.is_empty);
+            // With several, the agent's section selects the table's database.
+            if databases.len() > 1 {
+                databases.clear();
+            }
+        }
+        Ok(databases.into_iter().map(|database| database.name).collect())
     }
 
     fn replay(&self) -> Option<&dyn Replay> {

@@ -352,7 +352,11 @@ fn refusal(target: &Target, error: &Fault) -> Fault {
     };
     failure(
         kind,
-        format!("volume {}: {}; nothing was restored", target.name, error.message_with_hint()),
+        format!(
+            "volume {}: {}; nothing was restored",
+            target.name,
+            error.message_with_hint()
+        ),
     )
 }
 
@@ -362,7 +366,10 @@ fn interrupted(snapshot: &Snapshot, target: &Target, error: &Fault, done: &[Stri
     let root = &snapshot.root().clear;
     let mut text = format!(
         "volume {}: {}; it may be incomplete, so repeat the restore of {}@{} with --replace before you use it",
-        target.name, error.message_with_hint(), root.source, root.snapshot
+        target.name,
+        error.message_with_hint(),
+        root.source,
+        root.snapshot
     );
     if !done.is_empty() {
         text += &format!("; already restored: {}", done.join(", "));

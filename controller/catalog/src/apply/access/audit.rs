@@ -1,7 +1,15 @@
 //! Writes the audit trail: a hash chain of every operator action, including refused ones.
 
 use super::setting::Setting;
-use crate::{apply::is_audited, command::{Command, Proposal, Reply}, error::Result, keys, kv::{Read, Txn}, model::{Audit, Job, JobState, JobWork, Purpose, RestoreSpec, SourceRestoreSpec, TokenRole, Verdict}, query::Queries as _};
+use crate::{
+    apply::is_audited,
+    command::{Command, Proposal, Reply},
+    error::Result,
+    keys,
+    kv::{Read, Txn},
+    model::{Audit, Job, JobState, JobWork, Purpose, RestoreSpec, SourceRestoreSpec, TokenRole, Verdict},
+    query::Queries as _,
+};
 use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_job::undo::Undo;
 pub(super) use holdfast_net::audit::chain;
@@ -50,7 +58,7 @@ pub(in crate::apply) fn record_outcome<R: Read>(
     let Some(outcome) = job.outcome.as_ref().filter(|_| is_recorded) else {
         return Ok(());
     };
-    
+
     let has_findings = match job.work {
         JobWork::Check => outcome.findings.iter().any(|finding| !finding.is_note()),
         _ => outcome

@@ -1,6 +1,13 @@
 //! The values of a setting before and after an entry, for the audit log. Settings contain no credentials.
 
-use crate::{command::Command, error::Result, model::{GroupChange, ReplicaChange}, query::{Queries, groups::GroupQueries as _}, recovery::{RecoveryChange, RecoveryQueries as _}, settings::SettingsChange};
+use crate::{
+    command::Command,
+    error::Result,
+    model::{GroupChange, ReplicaChange},
+    query::{Queries, groups::GroupQueries as _},
+    recovery::{RecoveryChange, RecoveryQueries as _},
+    settings::SettingsChange,
+};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +69,7 @@ impl Setting {
             }
             _ => return Ok(None),
         };
-        
+
         Ok(document.map(|document| {
             let mut values = BTreeMap::new();
             flatten("", &document, &mut values);

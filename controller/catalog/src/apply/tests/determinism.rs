@@ -88,7 +88,7 @@ fn any_proposal() -> impl Strategy<Value = Proposal> {
             request: request.map(|n| RequestId([n; 16])),
             time,
             elapsed: 0,
- audits_outcomes: true,
+            audits_outcomes: true,
             replication: Default::default(),
             actor: if is_admin {
                 Actor::Admin(name("alice"))

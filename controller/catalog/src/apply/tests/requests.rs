@@ -78,7 +78,7 @@ fn a_person_is_recorded_beside_the_actor() {
         actor: Actor::Admin(name("alice")),
         on_behalf_of: Some("ann@example.com".into()),
         trace: String::new(),
- audits_outcomes: true,
+        audits_outcomes: true,
         command: create_job(1),
         replication: Default::default(),
     };

@@ -14,7 +14,7 @@ fn entry(term: u64, index: u64) -> Entry {
         request: None,
         time: index * 10,
         elapsed: 0,
- audits_outcomes: false,
+        audits_outcomes: false,
         replication: Default::default(),
         actor: Actor::System,
         on_behalf_of: None,

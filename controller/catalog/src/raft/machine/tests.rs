@@ -39,7 +39,7 @@ fn entry(index: u64, command: Command) -> Entry {
         request: None,
         time: index * 1000,
         elapsed: 0,
- audits_outcomes: false,
+        audits_outcomes: false,
         replication: Default::default(),
         actor: Actor::Admin("alice".parse().unwrap()),
         on_behalf_of: None,

@@ -83,7 +83,19 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<
 /// Reports a restore on this machine to the audit log. A restore on an agent is recorded with its job.
 pub(crate) async fn report_restore(cluster: &Cluster, args: &RestoreArgs) {
     if args.agent.is_none() && !args.files.dry_run {
-        holdfast_client::data::report_local_restore(cluster, &args.source, args.to.as_deref()).await;
+        // `--into` is omitted, because it is not validated yet and may contain a password.
+        let mut words = vec![args.source.as_str()];
+        words.extend(args.server.database.iter().flat_map(|name| ["--database", name]));
+        words.extend(args.dump.table.iter().flat_map(|name| ["--table", name]));
+        words.extend(
+            args.dump
+                .into_database
+                .iter()
+                .flat_map(|name| ["--into-database", name]),
+        );
+        words.extend(args.dump.rename.iter().flat_map(|name| ["--as", name]));
+        words.extend(args.server.replace.then_some("--replace"));
+        holdfast_client::data::report_local_restore(cluster, &words.join(" "), args.to.as_deref()).await;
     }
 }
 

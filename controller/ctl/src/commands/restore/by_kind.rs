@@ -160,7 +160,7 @@ impl Request<'_> {
             (Some(dir), _) => directory(dir),
             (None, Some(name)) => Destination::Server {
                 name: name.clone(),
-                database: prepared.database,
+                databases: prepared.database.into_iter().collect(),
             },
             (None, None) => Destination::Command,
         };
@@ -260,7 +260,12 @@ impl Request<'_> {
             None
         };
         let Some(backup) = backup else {
-            return self.prepare(snapshot);
+            let args = self.dump.clone();
+            let mut restore = self.prepare(snapshot)?;
+            if let Some(restore) = &mut restore {
+                restore.name_databases(args).await?;
+            }
+            return Ok(restore);
         };
         if !self.server.key_prefixes.is_empty() || self.server.into_credentials.is_some() {
             return Err(invalid(format!(
@@ -350,6 +355,21 @@ struct KindRestoreReport<'a> {
 }
 
 impl KindRestore {
+    /// Adds the snapshot's databases to a destination for which the options name none.
+    async fn name_databases(&mut self, args: DumpArgs) -> Result<()> {
+        if let Destination::Server { databases, .. } = &mut self.resolved.destination
+            && databases.is_empty()
+            && let Some(driver) = holdfast_drivers::client(&self.kind)
+        {
+            let snapshot = self.snapshot.clone();
+            let reader = self.snapshot.reader();
+            *databases = reader
+                .blocking(move |opener| driver.databases(&args, &snapshot, opener))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// The options for [`Self::run`], with new progress counters and a new cancellation flag.
     pub(crate) fn options(&self) -> RestoreOptions {
         RestoreOptions {
@@ -441,7 +461,10 @@ impl KindRestore {
         let spec = self.agent_spec()?;
         confirm::announce(&self.resolved, &self.files, self.format).await?;
         let job = submit(cluster, agent, spec).await?;
-        job::finish(job::follow(cluster, job).await?, self.format)
+        job::finish(
+            job::follow(cluster, job).await?.with_resolved(&self.resolved),
+            self.format,
+        )
     }
 }
 

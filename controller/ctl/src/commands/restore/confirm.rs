@@ -8,7 +8,6 @@ use crate::{
 use holdfast_client::restore::{FileOptions, Resolved};
 use holdfast_core::{ErrorKind, Fault, Result, limits::LISTED_PROBLEMS_MAX, message};
 use holdfast_restore::plan::{OnPlan, Plan};
-use std::io::{IsTerminal as _, stderr, stdin, stdout};
 use tokio::sync::{mpsc, oneshot};
 
 /// Number of paths that are shown per section of a restore plan. `-o wide` shows all that the plan lists.
@@ -33,7 +32,7 @@ pub(super) async fn announce(resolved: &Resolved, args: &FileOptions, format: Fo
         Format::Name | Format::Json | Format::Yaml => message!("{text}"),
     }
     let question = "This changes the data of an existing database. Continue?";
-    if resolved.changes_database && !ask(question, args, format).await {
+    if resolved.changes_database && !ask(question, args).await {
         return Err(Fault::new(
             ErrorKind::Interrupted,
             "nothing was restored or changed",
@@ -107,21 +106,17 @@ pub(super) async fn approve(plan: &Plan, resolved: &Resolved, args: &FileOptions
              --agent {agent} to restore them to their original host"
         );
     }
-    !(is_other_host || plan.is_risky()) || ask("Continue?", args, format).await
+    !(is_other_host || plan.is_risky()) || ask("Continue?", args).await
 }
 
 /// Returns whether to proceed. Prompts only in an interactive session.
-async fn ask(question: &str, args: &FileOptions, format: Format) -> bool {
-    let is_interactive = matches!(format, Format::Table | Format::Wide)
-        && stdin().is_terminal()
-        && stdout().is_terminal()
-        && stderr().is_terminal();
-    if args.dry_run || args.yes || !is_interactive {
+async fn ask(question: &str, args: &FileOptions) -> bool {
+    if args.dry_run || args.yes || !prompt::is_interactive() {
         return true;
     }
-    output::report(&format!("{question} [y/N] "));
+
     tokio::select! {
-        answer = prompt::consent() => answer.unwrap_or(false),
+        answer = prompt::confirm(question) => answer,
         _ = tokio::signal::ctrl_c() => false,
     }
 }

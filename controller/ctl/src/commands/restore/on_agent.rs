@@ -22,7 +22,9 @@ pub(super) async fn run(
     args: &RestoreArgs,
 ) -> Result<()> {
     let format = args.output.output;
-    let finished = job::follow(cluster, restore.submit(cluster).await?).await?;
+    let finished = job::follow(cluster, restore.submit(cluster).await?)
+        .await?
+        .with_resolved(&prepared.resolved);
     if prepared.is_postgres {
         return finish(finished, format);
     }

@@ -72,12 +72,27 @@ fn an_agent_never_guesses_the_database() {
 }
 
 #[test]
+fn the_databases_of_a_dump_are_named_without_being_selected() {
+    let fixture = Fixture::start();
+    for options in ["--replace", "--table customers --into-database shop"] {
+        let line = format!("restore db1/main --agent db1 --into scratch --dry-run -o json {options}");
+        let job = fixture.cluster.ctl(line.split(' ')).ok().json();
+        assert_eq!(
+            job["destination"]["databases"],
+            serde_json::json!(["shop"]),
+            "{job}"
+        );
+        assert_eq!(job["recovery_point"]["kind"], "snapshot", "{job}");
+    }
+}
+
+#[test]
 fn a_terminal_is_asked_before_a_database_changes() {
     let fixture = Fixture::start();
     let cluster = &fixture.cluster;
     let answer = |answer: &str| {
         let line = format!(
-            "{} {RESTORE} --into '{} dbname=shop'",
+            "{} {RESTORE} --into '{} dbname=shop' -o json",
             cluster.binaries().ctl().display(),
             fixture.server.connection()
         );

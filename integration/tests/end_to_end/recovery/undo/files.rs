@@ -70,7 +70,7 @@ fn only_the_deleted_files_are_restored_and_none_is_replaced() {
         [2, count, 1]
     );
     assert!(read(&root, "uploads/1").is_some() && read(&root, "lost.db").is_some());
-    assert_reports(cluster.ctl(["audit"]), 0, "restore.run");
+    assert_reports(cluster.ctl(["audit"]), 0, "undo.run");
 
     undo_respects_restore_targets(&cluster, &outside);
 }

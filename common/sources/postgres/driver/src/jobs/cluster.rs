@@ -17,7 +17,15 @@ use holdfast_core::{
     Code, ErrorKind, Fault, Result, SourceRef, count_of, fault, format_size, limits::LISTED_PROBLEMS_MAX,
     shell,
 };
-use holdfast_engine::{config::drop_in, job_context::{JobContext, Phase, failed}, restore::{describe_problems, privileges_finding}, restore_job::{OpenSnapshot, allowed_targets, check_target, completed_result, journal::journal, open, options, restore_stats, snapshot_id, track_progress}};
+use holdfast_engine::{
+    config::drop_in,
+    job_context::{JobContext, Phase, failed},
+    restore::{describe_problems, privileges_finding},
+    restore_job::{
+        OpenSnapshot, allowed_targets, check_target, completed_result, journal::journal, open, options,
+        restore_stats, snapshot_id, track_progress,
+    },
+};
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{Progress, RestoreError, shown};
 use std::{

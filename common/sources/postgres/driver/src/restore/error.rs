@@ -370,7 +370,7 @@ impl PostgresError {
     }
 
     /// Advice in terms of `holdfastctl restore`, or `None` if the message already contains it.
-    pub fn hint(&self) -> Option<&'static str> {
+    fn remedy(&self) -> Option<&'static str> {
         Some(match self {
             Self::NotEmpty { .. } => {
                 "choose an empty directory, or use --in-place to resume an interrupted restore or to restore \
@@ -504,6 +504,10 @@ impl From<PostgresError> for RestoreError {
 }
 
 impl HasKind for PostgresError {
+    fn hint(&self) -> Option<String> {
+        self.remedy().map(str::to_owned)
+    }
+
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Bad(_)
