@@ -82,7 +82,7 @@ impl World {
             request,
             time: self.time,
             elapsed: std::mem::take(&mut self.elapsed),
-            audits_outcomes: true,
+            audits_outcomes: crate::level::in_force(&self.kv).unwrap() >= crate::level::OUTCOMES,
             replication: self.replication.clone(),
             actor,
             on_behalf_of: None,

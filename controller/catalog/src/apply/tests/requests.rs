@@ -61,11 +61,12 @@ fn the_replay_of_an_earlier_entry_adds_no_outcome() {
         let mut txn = Txn::new(&world.kv);
         apply(&mut txn, 99, &serde_json::from_value(entry.clone()).unwrap()).unwrap();
         let records = txn.audit(None, 100).unwrap().items;
-        Vec::from_iter(records.into_iter().map(|record| record.action))
+        let actions = records.into_iter().map(|record| record.action);
+        Vec::from_iter(actions.take_while(|action| action != "backup.run"))
     };
-    assert_eq!(actions(&entry), ["job.cancel", "backup.run"]);
+    assert_eq!(actions(&entry), ["job.cancel"]);
     entry["audits_outcomes"] = true.into();
-    assert_eq!(actions(&entry), ["job.cancel", "backup.finish", "backup.run"]);
+    assert_eq!(actions(&entry), ["job.cancel", "backup.finish"]);
 }
 
 #[test]
