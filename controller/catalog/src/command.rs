@@ -53,8 +53,7 @@ pub struct Proposal {
     /// objects which the command registers.
     #[serde(default, skip_serializing_if = "Replication::is_empty")]
     pub replication: Replication,
-    /// Whether the audit log records the outcomes of jobs and the changed values of settings. The entries of earlier
-    /// versions lack it, so that their replay produces the same log.
+    /// Whether outcomes and changed settings are audited. Earlier entries lack it, so their replay adds no records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub audits_outcomes: bool,
 }

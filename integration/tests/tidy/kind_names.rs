@@ -26,6 +26,7 @@ const REDIS_FILES_MAX: usize = 10;
 
 /// Permitted strings that equal a kind's name. Each line has a file, its strings and what they denote there.
 const EXCEPTIONS: &str = "\
+common/engine/src/config.rs command: the table of `agent.toml` that defines commands
 common/engine/src/selection/git.rs logs: a directory of a Git repository
 common/engine/src/selection/git/stages.rs logs: a directory of a Git repository
 common/engine/src/sources/hooks.rs command: the subject of a hook's error
