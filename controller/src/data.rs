@@ -456,8 +456,12 @@ impl DataService for Data {
         &self,
         request: Request<pb::ReportLocalRestoreRequest>,
     ) -> Result<Response<pb::ReportLocalRestoreResponse>, Status> {
-        let (client, description) = (reads::client(&request)?, request.into_inner().description);
-        let noted = self.reads.note_local_restore(client.as_ref(), &description).await;
+        let client = reads::client(&request)?;
+        let pb::ReportLocalRestoreRequest { description, outcome } = request.into_inner();
+        let noted = self
+            .reads
+            .note_local_restore(client.as_ref(), &description, &outcome)
+            .await;
         respond(noted.map(|()| pb::ReportLocalRestoreResponse {}))
     }
 

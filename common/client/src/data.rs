@@ -12,23 +12,44 @@ use std::{path::Path, sync::Arc};
 /// the disk is the bottleneck.
 const CONNECTIONS: usize = 4;
 
+/// How long a restore waits for the controller to accept its report.
+const REPORT_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Resolves an address and opens its snapshot.
 pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapshot> {
     let row = cluster.resolve(address).await?;
     Opener::new(cluster).await?.open(&row).await
 }
 
-/// Reports to the audit log that a restore of `source` starts on this machine, into `directory` or else into a server
-/// or command. A failure is ignored, because the controller audits the restore's reads in any case.
-pub async fn report_local_restore(cluster: &Cluster, source: &str, directory: Option<&Path>) {
+/// Runs a restore on this machine, and reports its start and its outcome to the audit log. It writes into `directory`,
+/// or else into a server or command.
+pub async fn audited<T>(
+    cluster: &Cluster,
+    source: &str,
+    directory: Option<&Path>,
+    restore: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let description = match directory.map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.into())) {
         Some(directory) => format!("{source} to {}", directory.display()),
         None => source.to_owned(),
     };
+    report(cluster, &description, "").await;
+    let restored = restore.await;
+    let outcome = restored
+        .as_ref()
+        .map_or_else(|fault| fault.kind.as_str(), |_| "ok");
+    report(cluster, &description, outcome).await;
+    restored
+}
+
+/// A failure is ignored, because the controller audits the restore's reads in any case.
+async fn report(cluster: &Cluster, description: &str, outcome: &str) {
+    let request = v1::ReportLocalRestoreRequest {
+        description: description.into(),
+        outcome: outcome.into(),
+    };
     let mut client = DataServiceClient::new(cluster.connection.clone());
-    let _ = client
-        .report_local_restore(v1::ReportLocalRestoreRequest { description })
-        .await;
+    let _ = tokio::time::timeout(REPORT_WAIT, client.report_local_restore(request)).await;
 }
 
 /// Opens any number of snapshots over the same connections.

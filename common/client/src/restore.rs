@@ -119,13 +119,7 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
         open_tail,
     } = chosen;
     let spec = recover_to.as_ref().map(|to| recovery_spec(&to.recovery));
-    let mut resolved = Resolved::new(
-        &snapshot,
-        request.agent.as_ref(),
-        directory(&request.to),
-        recover_to.as_ref().into(),
-    );
-    let (work, backup) = match &request.agent {
+    let (work, backup, resolved) = match &request.agent {
         Some(agent) => {
             let backup = find_postgres_backup(&snapshot, &request.files).await?;
             let restore = AgentRestore::new(
@@ -135,7 +129,12 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
                 backup.is_some(),
                 spec,
             )?;
-            (Work::Agent(Box::new(restore)), backup)
+            let changes = Changes::of_wal(recover_to.as_ref(), &request.recovery);
+            let resolved = Resolved {
+                changes_database: backup.is_some() && request.files.in_place,
+                ..Resolved::new(&snapshot, Some(agent), directory(&request.to), changes).await
+            };
+            (Work::Agent(Box::new(restore)), backup, resolved)
         }
         None => {
             let RestoreRequest {
@@ -147,7 +146,8 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
                 restore.delete_except(excludes.unwrap_or_default());
             }
             let backup = restore.backup.clone();
-            (Work::Local(Box::new(restore)), backup)
+            let resolved = restore.resolved.clone();
+            (Work::Local(Box::new(restore)), backup, resolved)
         }
     };
     if let Some(warning) = backup
@@ -156,7 +156,6 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
     {
         cluster.notices.once(warning);
     }
-    resolved.changes_database = backup.is_some() && request.files.in_place;
     Ok(Prepared {
         resolved,
         is_postgres: backup.is_some(),

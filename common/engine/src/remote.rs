@@ -124,12 +124,18 @@ impl GrpcRemote {
             },
             span,
         );
-        self.handle.block_on(async {
+        // A runtime that shuts down cancels its tasks before it stops its timers, which then panic when they are polled.
+        let mut shutdown = self.handle.spawn(std::future::pending::<()>());
+        let outcome = self.handle.block_on(async {
             tokio::select! {
+                biased;
+                _ = &mut shutdown => Err(fault::interrupted("the agent is stopping")),
                 outcome = attempts => outcome,
                 () = cancelled(&self.cancel) => Err(fault::interrupted("the job was cancelled or its lease expired")),
             }
-        })
+        });
+        shutdown.abort();
+        outcome
     }
 
     /// Returns how many bytes of a pack the controller received in an interrupted attempt.

@@ -53,8 +53,10 @@ pub enum Point {
     AtMost {
         time: Time,
     },
-    /// As far as the stored changes lead. Only the replay determines that time.
-    Latest,
+    /// As far as the stored changes lead. They are known to reach `time`, and more may arrive before the replay ends.
+    Latest {
+        time: Option<Time>,
+    },
     Lsn {
         lsn: Lsn,
     },
@@ -64,8 +66,10 @@ pub enum Point {
     RestorePoint {
         name: String,
     },
-    /// Just before an event in a stream.
-    BeforeEvent,
+    /// Just before an event, which occurred at this time.
+    BeforeEvent {
+        time: Option<Time>,
+    },
 }
 
 impl fmt::Display for Point {
@@ -74,13 +78,13 @@ impl fmt::Display for Point {
             Self::Snapshot { time } => write!(f, "{time}, the end of the snapshot"),
             Self::Time { time } => write!(f, "{time}"),
             Self::AtMost { time } => write!(f, "{time}, or earlier if the stream does not reach it"),
-            Self::Latest => {
-                f.write_str("latest; the changes after the snapshot are replayed as far as possible")
-            }
+            Self::Latest { time: None } => f.write_str("latest"),
+            Self::Latest { time: Some(time) } => write!(f, "latest, which is {time} or later"),
             Self::Lsn { lsn } => write!(f, "WAL position {lsn}"),
             Self::Transaction { id } => write!(f, "transaction {id}"),
             Self::RestorePoint { name } => write!(f, "restore point {}", escape(name)),
-            Self::BeforeEvent => f.write_str("just before the event"),
+            Self::BeforeEvent { time: None } => f.write_str("just before the event"),
+            Self::BeforeEvent { time: Some(time) } => write!(f, "just before the event of {time}"),
         }
     }
 }

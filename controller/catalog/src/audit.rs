@@ -11,7 +11,7 @@ use crate::{
     model::{Admin, Audit},
     query::Queries,
 };
-use holdfast_core::{ClusterId, Name, UnixMillis};
+use holdfast_core::{ClusterId, ErrorKind, Name, UnixMillis};
 use holdfast_net::{audit::Head, kit::KIT_ADMIN};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -105,6 +105,11 @@ pub enum AuditChange {
     },
     /// Merges the record of an agent from an earlier catalog of this cluster.
     ImportAgent(Box<AgentAccess>, Recency),
+    /// Records how a restore ended, as the actor's client reported it.
+    LocalOutcome {
+        object: String,
+        error: Option<ErrorKind>,
+    },
 }
 
 impl AuditChange {
@@ -113,6 +118,7 @@ impl AuditChange {
         match self {
             Self::Read { object } => (READ_ACTION, object.clone()),
             Self::LocalRestore { object } => ("restore.local", object.clone()),
+            Self::LocalOutcome { object, .. } => ("restore.local.finish", object.clone()),
             Self::RefusedCall { method } => ("api.call", method.clone()),
             Self::RequestRead { vault } => (READ_ACTION, read_operation(vault).object),
             Self::SetReadRule { required: true } => ("approval.enable-reads", String::new()),

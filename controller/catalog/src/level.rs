@@ -61,7 +61,8 @@ pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Ref
         Command::CreateJob {
             work: JobWork::Undo(_),
             ..
-        } => OUTCOMES,
+        }
+        | Command::Audit(AuditChange::LocalOutcome { .. }) => OUTCOMES,
         _ => return Ok(None),
     };
     let level = in_force(view)?;

@@ -131,19 +131,24 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Restore(args) if args.group => {
             let cluster = connect(config_dir).await?;
-            audit::report_restore(&cluster, &args).await;
-            restore::group::run(&cluster, args).await
+            let record = audit::RestoreRecord::of(&args);
+            record
+                .around(&cluster, Box::pin(restore::group::run(&cluster, args)))
+                .await
         }
         Command::Restore(mut args) => {
             let (cluster, address) = connect_and_resolve(config_dir, &args.source).await?;
             restore::in_place::resolve(&cluster, &address.source, &mut args).await?;
-            audit::report_restore(&cluster, &args).await;
+            let record = audit::RestoreRecord::of(&args);
             if logs::is_log_source(&cluster, &address.source).await {
                 let restoring = logs::restore(&cluster, &address, &args);
-                return in_phase("restore", &address.source, restoring).await;
+                let restoring = Box::pin(in_phase("restore", &address.source, restoring));
+                return record.around(&cluster, restoring).await;
             }
             restore::group::warn_about_files(&cluster, &address, &args).await;
-            restore::run(&cluster, address, &mut args).await
+            record
+                .around(&cluster, Box::pin(restore::run(&cluster, address, &mut args)))
+                .await
         }
         Command::Events(args) => events::run(config_dir, &args).await,
         Command::Undo(args) => undo::run(&connect(config_dir).await?, &args).await,

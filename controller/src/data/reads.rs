@@ -9,6 +9,7 @@ use crate::{
         Actor, Command, Queries as _,
         access::{AccessQueries as _, Approval},
         audit::{AuditChange, AuditQueries as _, read_operation},
+        level,
     },
     error::{Error, Result},
     raft::Catalog,
@@ -133,20 +134,34 @@ impl ReadAudit {
         Ok(())
     }
 
-    /// Records a restore that a client reports.
+    /// Records a restore that a client reports: its start if `outcome` is empty, and otherwise its end.
     pub async fn note_local_restore(
         self: &Arc<Self>,
         client: Option<&Actor>,
         description: &str,
+        outcome: &str,
     ) -> Result<()> {
         let Some(actor) = client.filter(|_| !description.is_empty()) else {
             return Ok(());
         };
         let description: String = description.chars().take(DESCRIPTION_MAX).collect();
         let object = format!("{} (attempt reported by the client)", escape(&description));
-        if let Some(object) = self.unrecorded(actor, None, "local restores", Some(object)) {
-            tracing::info!(%actor, object, "a local restore starts");
-            self.record(actor, AuditChange::LocalRestore { object }).await?;
+        if outcome.is_empty() {
+            if let Some(object) = self.unrecorded(actor, None, "local restores", Some(object)) {
+                tracing::info!(%actor, object, "a local restore starts");
+                self.record(actor, AuditChange::LocalRestore { object }).await?;
+            }
+        } else if level::in_force(&self.catalog.view())? >= level::OUTCOMES {
+            let error =
+                (outcome != "ok").then(|| ErrorKind::from_wire(outcome).unwrap_or(ErrorKind::Internal));
+            let whole = format!(
+                "local restores with the outcome {}",
+                error.map_or("ok", ErrorKind::as_str)
+            );
+            if let Some(object) = self.unrecorded(actor, None, &whole, Some(object)) {
+                self.record(actor, AuditChange::LocalOutcome { object, error })
+                    .await?;
+            }
         }
         Ok(())
     }
@@ -200,7 +215,7 @@ impl ReadAudit {
         };
         // The debug form includes the incarnation of a user.
         let period = periods
-            .entry((format!("{actor:?}"), vault))
+            .entry((format!("{actor:?} {whole}"), vault))
             .or_insert_with(new_period);
         if now.saturating_sub(period.started_at) >= PERIOD_MS {
             *period = new_period();

@@ -1,6 +1,6 @@
 //! A restore to this machine, as files or as a PostgreSQL data directory.
 
-use super::{FileOptions, RecoveryOptions, Resolved, directory, find_postgres_backup};
+use super::{Changes, FileOptions, RecoveryOptions, Resolved, directory, find_postgres_backup};
 use holdfast_core::{
     Result,
     fault::{conflict, invalid, io},
@@ -25,6 +25,7 @@ pub struct LocalRestore {
     pub backup: Option<Backup>,
     /// The target directory, as an absolute path.
     pub target: PathBuf,
+    pub resolved: Resolved,
     files: FileOptions,
     recovery: RecoveryOptions,
     recover_to: Option<RecoverTo>,
@@ -81,7 +82,13 @@ impl LocalRestore {
             );
         }
         files.check(backup.is_some())?;
+        let changes = Changes::of_wal(recover_to.as_ref(), recovery);
+        let resolved = Resolved {
+            changes_database: backup.is_some() && files.in_place,
+            ..Resolved::new(&snapshot, None, directory(&target), changes).await
+        };
         Ok(Self {
+            resolved,
             snapshot,
             backup,
             target,
@@ -94,18 +101,6 @@ impl LocalRestore {
 
     pub(super) fn delete_except(&mut self, excludes: Vec<String>) {
         self.delete_except = Some(excludes);
-    }
-
-    pub fn resolved(&self) -> Resolved {
-        Resolved {
-            changes_database: self.backup.is_some() && self.files.in_place,
-            ..Resolved::new(
-                &self.snapshot,
-                None,
-                directory(&self.target),
-                self.recover_to.as_ref().into(),
-            )
-        }
     }
 
     /// The options for [`Self::run`], with new progress counters and a new cancellation flag. The caller may add listeners.

@@ -130,6 +130,9 @@ pub struct RecoveryOptions {
     /// The position of an event in a stream, before which replay stops.
     #[arg(skip)]
     pub before: Option<StreamPosition>,
+    /// The time of the event, if `lsn` is the position of one.
+    #[arg(skip)]
+    pub event_time: Option<holdfast_core::UnixMillis>,
     /// Recover to the end of this transaction.
     #[arg(long, value_name = "XID", group = "target", help_heading = "PostgreSQL")]
     pub xid: Option<u64>,

@@ -1,11 +1,13 @@
 //! The one description of a validated restore. It is printed and confirmed before the dry run or the restore starts, on
 //! this machine or on an agent.
 
-use crate::format;
-use holdfast_core::{Name, SnapshotId, SourceRef};
-use holdfast_driver_postgres::restore::{RecoverTo, RecoveryTarget};
+use super::RecoveryOptions;
+use crate::{events::events_of, format};
+use holdfast_core::{Name, SnapshotId, SourceRef, StreamPosition};
+use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, covered_until};
+use holdfast_drivers::position_of;
 use holdfast_job::restore::{Destination, Point, Time};
-use holdfast_restore::{Snapshot, replay::StreamReplay, shown};
+use holdfast_restore::{Snapshot, client::Events, replay::StreamReplay, shown};
 use serde::Serialize;
 use std::{os::unix::ffi::OsStrExt as _, path::Path};
 
@@ -29,19 +31,13 @@ pub struct Resolved {
 #[derive(Clone, Copy)]
 pub enum Changes<'c> {
     None,
-    Wal(&'c RecoverTo),
+    Wal(&'c RecoverTo, &'c RecoveryOptions),
     Stream(&'c StreamReplay),
-}
-
-impl<'c> From<Option<&'c RecoverTo>> for Changes<'c> {
-    fn from(recover_to: Option<&'c RecoverTo>) -> Self {
-        recover_to.map_or(Self::None, Self::Wal)
-    }
 }
 
 impl Resolved {
     /// Without `agent`, the restore runs on this machine.
-    pub fn new(
+    pub async fn new(
         snapshot: &Snapshot,
         agent: Option<&Name>,
         destination: Destination,
@@ -55,7 +51,7 @@ impl Resolved {
             snapshot_host: shown(&root.sealed.hostname),
             host: agent.map_or_else(this_host, ToString::to_string),
             destination,
-            recovery_point: changes.end().unwrap_or(Point::Snapshot {
+            recovery_point: changes.end(snapshot).await.unwrap_or(Point::Snapshot {
                 time: Time(root.clear.finished_at),
             }),
             changes_database: false,
@@ -63,22 +59,35 @@ impl Resolved {
     }
 }
 
-impl Changes<'_> {
+impl<'c> Changes<'c> {
+    pub fn of_wal(recover_to: Option<&'c RecoverTo>, options: &'c RecoveryOptions) -> Self {
+        recover_to.map_or(Self::None, |recover_to| Self::Wal(recover_to, options))
+    }
+
     /// Where the replay stops; `None` for the end of the snapshot.
-    fn end(self) -> Option<Point> {
+    async fn end(self, snapshot: &Snapshot) -> Option<Point> {
         Some(match self {
             Self::None => return None,
-            Self::Stream(StreamReplay { options, .. }) if options.before.is_some() => Point::BeforeEvent,
-            Self::Stream(StreamReplay { options, .. }) => match options.until.map(Time) {
-                Some(time) if options.accept_loss => Point::AtMost { time },
-                Some(time) => Point::Time { time },
-                None => Point::Latest,
+            Self::Stream(replay) => match (replay.options.before, replay.options.until.map(Time)) {
+                (Some(position), _) => Point::BeforeEvent {
+                    time: event_time(snapshot, replay, position).await,
+                },
+                (None, Some(time)) if replay.options.accept_loss => Point::AtMost { time },
+                (None, Some(time)) => Point::Time { time },
+                (None, None) => Point::Latest {
+                    time: end_of_stream(snapshot, replay).await,
+                },
             },
-            Self::Wal(RecoverTo { recovery, .. }) => match &recovery.target {
+            Self::Wal(recover_to, options) => match &recover_to.recovery.target {
                 RecoveryTarget::Immediate => return None,
-                RecoveryTarget::Latest => Point::Latest,
+                RecoveryTarget::Latest => Point::Latest {
+                    time: end_of_wal(snapshot, recover_to).await,
+                },
                 RecoveryTarget::Time(time) => Point::Time {
                     time: Time(time.as_millisecond().try_into().unwrap_or(0)),
+                },
+                RecoveryTarget::Lsn(_) if options.event_time.is_some() => Point::BeforeEvent {
+                    time: options.event_time.map(Time),
                 },
                 RecoveryTarget::Lsn(lsn) => Point::Lsn { lsn: *lsn },
                 RecoveryTarget::Xid(id) => Point::Transaction { id: *id },
@@ -86,6 +95,25 @@ impl Changes<'_> {
             },
         })
     }
+}
+
+// The following functions ignore errors. The restore reads the same data, and reports them with their remedies.
+
+async fn end_of_wal(snapshot: &Snapshot, recover_to: &RecoverTo) -> Option<Time> {
+    let backup = Backup::find(snapshot).await.ok()??;
+    covered_until(recover_to, &backup).await.ok()?.map(Time)
+}
+
+async fn end_of_stream(snapshot: &Snapshot, replay: &StreamReplay) -> Option<Time> {
+    let start = position_of(snapshot).await.ok()??.in_journal?;
+    Some(Time(replay.streams.span_at(start)?.last_time))
+}
+
+async fn event_time(snapshot: &Snapshot, replay: &StreamReplay, position: StreamPosition) -> Option<Time> {
+    let Events::Stream(search) = events_of(snapshot.root().sealed.source_kind()?.as_str())? else {
+        return None;
+    };
+    search.time_at(&replay.streams, position).await.ok()?.map(Time)
 }
 
 /// The destination for `--to`.

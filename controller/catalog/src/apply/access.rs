@@ -17,9 +17,10 @@ use crate::{audit::AuditChange, command::Reply, kv::Read};
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AuditChange) -> Outcome {
     match change {
         // The audit record, or the request that `approvals::guard` creates, is the only effect.
-        AuditChange::Read { .. } | AuditChange::LocalRestore { .. } | AuditChange::RequestRead { .. } => {
-            Ok(Reply::Done)
-        }
+        AuditChange::Read { .. }
+        | AuditChange::LocalRestore { .. }
+        | AuditChange::LocalOutcome { .. }
+        | AuditChange::RequestRead { .. } => Ok(Reply::Done),
         // The refusal becomes the outcome of the audit record.
         AuditChange::RefusedCall { .. } => refuse::denied("refused"),
         AuditChange::SetReadRule { required } => approvals::set_read_rule(cx, *required),

@@ -11,7 +11,7 @@ use crate::{
     selector::Selector,
 };
 use holdfast_client::{
-    data::{Opener, report_local_restore},
+    data::{Opener, audited},
     journal, latest,
     restore::RecoveryOptions,
 };
@@ -171,12 +171,6 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         _ => error,
     })?;
     for (Chosen { row, snapshot, .. }, encoded) in chosen.iter().zip(roots) {
-        report_local_restore(
-            cluster,
-            &format!("export of {}@{}", row.source, row.id),
-            Some(&args.to),
-        )
-        .await;
         message!("exporting {}@{}", row.source, row.id);
         if row.partial {
             message!(
@@ -184,7 +178,9 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
                 row.id
             );
         }
-        export.add(snapshot, encoded).await?;
+        let description = format!("export of {}@{}", row.source, row.id);
+        let adding = async { Ok(export.add(snapshot, encoded).await?) };
+        audited(cluster, &description, Some(&args.to), adding).await?;
     }
     let mut by_journal = BTreeMap::<_, Vec<_>>::new();
     for chosen in chosen

@@ -106,7 +106,8 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
     if let Some((base, replay)) = select_replay(cluster, &request).await?
         && let Some(restore) = by_kind::Request::from(&*args)
             .replaying(Some(replay))
-            .prepare(&base)?
+            .prepare(&base)
+            .await?
     {
         return Ok(Planned {
             snapshot: base,
@@ -158,7 +159,7 @@ pub(super) async fn restore_locally(
         .is_instant()
         .then(|| instant::serve_command(backups))
         .transpose()?;
-    let resolved = restore.resolved();
+    let resolved = restore.resolved.clone();
     confirm::announce(&resolved, files, format).await?;
     let (on_plan, mut planned) = confirm::channel();
     let removals = Removals::default();

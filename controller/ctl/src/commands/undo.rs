@@ -13,7 +13,7 @@ use crate::{
     output::Format,
     prompt,
 };
-use holdfast_client::{data::report_local_restore, undo::ClusterHistory};
+use holdfast_client::{data::audited, undo::ClusterHistory};
 use holdfast_core::{
     ErrorKind, Fault, Result, SourceRef,
     fault::{conflict, invalid, io, unsupported},
@@ -179,13 +179,14 @@ impl Prepared {
     /// Compares the changes with the live data and, with `commit`, reverts them.
     pub(crate) async fn run(&self, cluster: &Cluster, commit: bool) -> Result<Report> {
         let phase = if commit { "commit" } else { "preview" };
-        in_phase(phase, &self.source, self.execute(cluster, commit)).await
+        let undoing = Box::pin(in_phase(phase, &self.source, self.execute(cluster, commit)));
+        match &self.description {
+            Some(description) if commit => audited(cluster, description, None, undoing).await,
+            _ => undoing.await,
+        }
     }
 
     async fn execute(&self, cluster: &Cluster, commit: bool) -> Result<Report> {
-        if commit && let Some(description) = &self.description {
-            report_local_restore(cluster, description, None).await;
-        }
         let conflicts = self
             .conflicts
             .as_deref()

@@ -114,7 +114,7 @@ impl Fixture {
                 printed.contains(&format!("destination: directory {to}\n")),
                 "{printed}"
             );
-            let point = at.map_or("latest", |time| &time[..19]);
+            let point = at.map_or("latest, which is 20", |time| &time[..19]);
             assert!(printed.contains(&format!("recovery point: {point}")), "{printed}");
         }
         Ok(())

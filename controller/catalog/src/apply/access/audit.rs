@@ -1,8 +1,9 @@
 //! Writes the audit trail: a hash chain of every operator action, including refused ones.
 
-use super::setting::Setting;
+use super::setting::{Setting, given_options};
 use crate::{
     apply::is_audited,
+    audit::AuditChange,
     command::{Command, Proposal, Reply},
     error::Result,
     keys,
@@ -33,13 +34,26 @@ pub(crate) fn record<R: Read>(
     if !is_audited(proposal, reply) {
         return Ok(());
     }
-    let (action, object) = describe(&proposal.command);
+    let (action, mut object) = describe(&proposal.command);
+    if let Command::CreateJob {
+        work: JobWork::RestoreSource(spec),
+        ..
+    } = &proposal.command
+        && proposal.audits_outcomes
+    {
+        object.extend(given_options(&spec.options));
+    }
     let outcome = match reply {
         // Omit the text in a replicated cluster: members may run versions that word a refusal differently, and must
         // still store identical records.
         Reply::Refused(refusal) if txn.roster()?.is_some() => format!("{}{REFUSED}", refusal.kind.as_str()),
         Reply::Refused(refusal) => format!("{}: {}", refusal.kind.as_str(), refusal.text),
-        _ => OK.to_owned(),
+        _ => match &proposal.command {
+            Command::Audit(AuditChange::LocalOutcome {
+                error: Some(kind), ..
+            }) => kind.as_str().to_owned(),
+            _ => OK.to_owned(),
+        },
     };
     append(txn, now, proposal.requester(), action, object, outcome)
 }

@@ -6,7 +6,7 @@ use crate::{
     model::{GroupChange, ReplicaChange},
     query::{Queries, groups::GroupQueries as _},
     recovery::{RecoveryChange, RecoveryQueries as _},
-    settings::SettingsChange,
+    settings::{SettingsChange, SettingsQueries as _},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,11 +61,13 @@ impl Setting {
                 let Some(store) = view.replicas()?.into_iter().find(|store| store.id == *id) else {
                     return Ok(None);
                 };
-                (
-                    "store.change",
-                    store.name.to_string(),
-                    Some(parsed(&store.document)),
-                )
+                let mut document = parsed(&store.document);
+                if let (Value::Object(fields), Some(secret)) =
+                    (&mut document, view.stored_credentials(&store.name)?)
+                {
+                    fields.insert("credentials".into(), secret.description.into());
+                }
+                ("store.change", store.name.to_string(), Some(document))
             }
             _ => return Ok(None),
         };
@@ -88,6 +90,16 @@ impl Setting {
         let text = format!("{} ({})", self.name, changes.join("; "));
         (!changes.is_empty()).then(|| text.chars().take(CHANGES_LEN_MAX).collect())
     }
+}
+
+/// Describes the options of a job that are set, as ` with PATH: VALUE; ...`.
+pub(super) fn given_options(json: &str) -> Option<String> {
+    let mut values = BTreeMap::new();
+    flatten("", &serde_json::from_str(json).ok()?, &mut values);
+    values.retain(|_, value| !["false", "[]"].contains(&value.as_str()));
+    let options = Vec::from_iter(values.iter().map(|(path, value)| format!("{path}: {value}")));
+    let text = format!(" with {}", options.join("; "));
+    (!options.is_empty()).then(|| text.chars().take(CHANGES_LEN_MAX).collect())
 }
 
 fn flatten(path: &str, value: &Value, values: &mut BTreeMap<String, String>) {

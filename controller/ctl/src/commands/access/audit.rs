@@ -19,6 +19,7 @@ use crate::{
     rows::AuditRow,
 };
 use file::{Export, Header};
+use holdfast_client::data::audited;
 use holdfast_core::{
     ClusterId, Result,
     fault::{conflict, findings, invalid, io, unsupported},
@@ -80,22 +81,43 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<
     }
 }
 
-/// Reports a restore on this machine to the audit log. A restore on an agent is recorded with its job.
-pub(crate) async fn report_restore(cluster: &Cluster, args: &RestoreArgs) {
-    if args.agent.is_none() && !args.files.dry_run {
+/// How a restore on this machine appears in the audit log. A restore on an agent is recorded with its job.
+pub(crate) struct RestoreRecord {
+    /// `None` if the restore is not recorded.
+    description: Option<String>,
+    directory: Option<PathBuf>,
+}
+
+impl RestoreRecord {
+    pub(crate) fn of(args: &RestoreArgs) -> Self {
         // `--into` is omitted, because it is not validated yet and may contain a password.
         let mut words = vec![args.source.as_str()];
+        let dump = &args.dump;
         words.extend(args.server.database.iter().flat_map(|name| ["--database", name]));
-        words.extend(args.dump.table.iter().flat_map(|name| ["--table", name]));
+        words.extend(dump.table.iter().flat_map(|name| ["--table", name]));
         words.extend(
-            args.dump
-                .into_database
+            dump.into_database
                 .iter()
                 .flat_map(|name| ["--into-database", name]),
         );
-        words.extend(args.dump.rename.iter().flat_map(|name| ["--as", name]));
+        words.extend(dump.rename.iter().flat_map(|name| ["--as", name]));
         words.extend(args.server.replace.then_some("--replace"));
-        holdfast_client::data::report_local_restore(cluster, &words.join(" "), args.to.as_deref()).await;
+        Self {
+            description: (args.agent.is_none() && !args.files.dry_run).then(|| words.join(" ")),
+            directory: args.to.clone(),
+        }
+    }
+
+    /// Runs the restore, and records its start and its outcome.
+    pub(crate) async fn around<T>(
+        self,
+        cluster: &Cluster,
+        restore: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        match &self.description {
+            Some(description) => audited(cluster, description, self.directory.as_deref(), restore).await,
+            None => restore.await,
+        }
     }
 }
 

@@ -47,6 +47,7 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
                 ));
             }
             args.target.lsn = Some(mark.lsn.to_string());
+            args.target.event_time = stop.committed_at;
             args.target.exclusive = true;
             args.target.timeline = Some(TargetTimeline::Is(stop.timeline));
             if stop.is_prepared && args.server.into.is_none() {

@@ -96,7 +96,7 @@ impl Request<'_> {
 
     /// Checks the options against the snapshot's source kind and builds its restorer. Returns `None` if the snapshot is
     /// restored as files or as a PostgreSQL cluster.
-    pub(in super::super) fn prepare(self, snapshot: &Snapshot) -> Result<Option<KindRestore>> {
+    pub(in super::super) async fn prepare(self, snapshot: &Snapshot) -> Result<Option<KindRestore>> {
         let kind = snapshot.root().sealed.source_kind().map(Name::as_str);
         let rules = kind
             .and_then(holdfast_specs::find)
@@ -121,7 +121,9 @@ impl Request<'_> {
             return Err(client::cannot_restore(kind));
         };
         let changes = self.replay.as_ref().map_or(Changes::None, Changes::Stream);
-        let restore = self.build(snapshot, kind, changes, |request| driver.prepare(request))?;
+        let restore = self
+            .build(snapshot, kind, changes, |request| driver.prepare(request))
+            .await?;
         self.reject_inapplicable_options(kind, rules)?;
         Ok(Some(restore))
     }
@@ -147,7 +149,7 @@ impl Request<'_> {
         }
     }
 
-    fn build(
+    async fn build(
         &self,
         snapshot: &Snapshot,
         kind: &str,
@@ -167,7 +169,7 @@ impl Request<'_> {
         Ok(KindRestore {
             resolved: Resolved {
                 changes_database: self.changes_database(kind),
-                ..Resolved::new(snapshot, self.agent, destination, changes)
+                ..Resolved::new(snapshot, self.agent, destination, changes).await
             },
             files: self.files.clone(),
             snapshot: snapshot.clone(),
@@ -261,7 +263,7 @@ impl Request<'_> {
         };
         let Some(backup) = backup else {
             let args = self.dump.clone();
-            let mut restore = self.prepare(snapshot)?;
+            let mut restore = self.prepare(snapshot).await?;
             if let Some(restore) = &mut restore {
                 restore.name_databases(args).await?;
             }
@@ -290,9 +292,13 @@ impl Request<'_> {
             recover_to: recover_to.cloned(),
             accept_loss: target.accept_loss,
         };
-        self.build(snapshot, "postgres", recover_to.into(), |request| {
-            logical::prepare(request, Some(physical))
-        })
+        self.build(
+            snapshot,
+            "postgres",
+            Changes::of_wal(recover_to, target),
+            |request| logical::prepare(request, Some(physical)),
+        )
+        .await
         .map(Some)
     }
 }

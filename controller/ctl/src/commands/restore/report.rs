@@ -299,7 +299,7 @@ mod tests {
             snapshot_host: "web1".into(),
             host: "web1".into(),
             destination: holdfast_client::restore::directory(Path::new("/x")),
-            recovery_point: holdfast_job::restore::Point::BeforeEvent,
+            recovery_point: holdfast_job::restore::Point::BeforeEvent { time: None },
             changes_database: false,
         }
     }

@@ -34,6 +34,7 @@ impl Fixture {
             "db1",
             &format!(
                 "[postgres_dump.main]\nconnection = '{connection}'\n\
+                 [postgres_dump.shop]\nconnection = '{connection} dbname=shop'\nallow_restore = true\n\
                  [postgres_dump.scratch]\nconnection = '{connection} dbname=scratch'\nallow_restore = true\n"
             ),
         );
@@ -74,8 +75,11 @@ fn an_agent_never_guesses_the_database() {
 #[test]
 fn the_databases_of_a_dump_are_named_without_being_selected() {
     let fixture = Fixture::start();
-    for options in ["--replace", "--table customers --into-database shop"] {
-        let line = format!("restore db1/main --agent db1 --into scratch --dry-run -o json {options}");
+    for options in [
+        "--into shop --replace",
+        "--into scratch --table customers --into-database shop",
+    ] {
+        let line = format!("restore db1/main --agent db1 --dry-run -o json {options}");
         let job = fixture.cluster.ctl(line.split(' ')).ok().json();
         assert_eq!(
             job["destination"]["databases"],
@@ -84,6 +88,37 @@ fn the_databases_of_a_dump_are_named_without_being_selected() {
         );
         assert_eq!(job["recovery_point"]["kind"], "snapshot", "{job}");
     }
+}
+
+#[test]
+fn a_database_is_not_replaced_through_a_connection_to_another() {
+    let fixture = Fixture::start();
+    let replace = |options: &str| {
+        let line = format!("restore db1/main --agent db1 --into scratch --replace {options}");
+        fixture.cluster.ctl(line.split_whitespace())
+    };
+    let advised = "--database shop --as scratch";
+    assert_reports(replace(""), INVALID, advised);
+    assert_reports(replace("--database shop"), INVALID, advised);
+    assert_eq!(fixture.rows(), ["0", "0"]);
+    let _ = replace(advised).ok();
+    assert_eq!(fixture.rows(), ["0", "40"]);
+}
+
+#[test]
+fn a_local_restore_is_recorded_with_its_outcome() {
+    let fixture = Fixture::start();
+    let into = format!("{} dbname=shop", fixture.server.connection());
+    for table in ["missing", "customers"] {
+        let arguments = ["restore", "db1/main", "--yes", "--into", &into, "--table", table];
+        let _ = fixture.cluster.ctl(arguments);
+    }
+    let audit = fixture.cluster.ctl(["audit", "-o", "json"]).ok().rows();
+    let finished = audit
+        .iter()
+        .filter(|record| record["action"] == "restore.local.finish");
+    let outcomes = Vec::from_iter(finished.map(|record| &record["outcome"]));
+    assert_eq!(outcomes, ["ok", "not-found"]);
 }
 
 #[test]
@@ -128,6 +163,17 @@ fn a_dry_run_and_a_failure_are_not_recorded_as_a_restore() {
     let outcome = |action: &str| &audit.iter().find(|record| record["action"] == action).unwrap()["outcome"];
     assert_eq!(outcome("restore-dry-run.finish"), "ok");
     assert_eq!(outcome("restore.finish"), "invalid: failed");
+    let request = audit
+        .iter()
+        .find(|record| record["action"] == "restore.run")
+        .unwrap();
+    assert!(
+        request["object"]
+            .as_str()
+            .unwrap()
+            .contains(r#"table: "customers""#),
+        "{request}"
+    );
     let _ = Console::start(cluster)
         .get("/jobs")
         .expect(200)

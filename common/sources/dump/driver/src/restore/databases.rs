@@ -33,7 +33,7 @@ struct Step<'s> {
 pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &Dump) -> Result<Report> {
     let (options, manifest) = (&restorer.options, &dump.manifest);
     let client = connect(restorer, job, manifest.major)?;
-    let steps = plan(&client, dump, options)?;
+    let steps = plan(&client, dump, restorer)?;
     // False if the dump contains only rows, and no schema.
     let has_definitions = manifest.content != Content::Data;
 
@@ -166,6 +166,27 @@ fn connect(restorer: &DumpRestorer, job: &RestoreJob<'_>, major: u32) -> Result<
     })
 }
 
+/// Refuses to replace a database if the connection names an unrelated one, which the user may have meant.
+fn refuse_ambiguous_replacement(restorer: &DumpRestorer, names: &[&str], replaced: &str) -> Result<()> {
+    let options = &restorer.options;
+    let Some(connected) = restorer.target()?.database.as_deref() else {
+        return Ok(());
+    };
+    if !options.replace
+        || options.rename.is_some()
+        || names.contains(&connected)
+        || ["postgres", "template1"].contains(&connected)
+    {
+        return Ok(());
+    }
+    let [replaced, connected] = [replaced, connected].map(holdfast_core::shell::word);
+    let message = format!(
+        "--into selects database {connected}, but --replace would replace database {replaced}; specify the \
+         destination with `--database {replaced} --as {connected}` or `--database {replaced} --as {replaced}`"
+    );
+    Err(DumpError::invalid(message).into())
+}
+
 /// The checks of [`restore`] that need only the target and the name of the database `source`.
 pub(super) fn check_early(
     restorer: &DumpRestorer,
@@ -176,6 +197,9 @@ pub(super) fn check_early(
     let name = restorer.options.rename.as_deref().unwrap_or(source);
     let client = connect(restorer, job, major)?;
     let sessions = count_sessions(&client, name)?;
+    if sessions.is_some() {
+        refuse_ambiguous_replacement(restorer, &[name], name)?;
+    }
     refuse(name, replacement_problem(sessions, &restorer.options))?;
     database::check_stream(&client, name)?;
     Ok(())
@@ -308,7 +332,8 @@ fn check_extensions(client: &Client, source: &Database) -> Result<()> {
 
 /// Selects the databases to restore and checks all of them, so that a conflict is found before the first one is
 /// changed.
-fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec<Step<'s>>> {
+fn plan<'s>(client: &Client, dump: &'s Dump, restorer: &'s DumpRestorer) -> Result<Vec<Step<'s>>> {
+    let options = &restorer.options;
     let sources = match &options.database {
         Some(name) => std::slice::from_ref(dump.manifest.database(name)?),
         None if options.rename.is_some() => {
@@ -317,6 +342,7 @@ fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec
         None => &dump.manifest.databases[..],
     };
     let is_rows_only = dump.manifest.content == Content::Data;
+    let names = Vec::from_iter(sources.iter().map(|source| source.name.as_str()));
     let mut steps = Vec::new();
     for source in sources {
         let name = options.rename.as_ref().unwrap_or(&source.name);
@@ -331,6 +357,9 @@ fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec
                 .then_some("already has rows; a dump of rows is loaded only into empty tables"),
             _ => replacement_problem(sessions, options),
         };
+        if sessions.is_some() {
+            refuse_ambiguous_replacement(restorer, &names, name)?;
+        }
         refuse(name, problem)?;
         if is_rows_only {
             database::check_triggers(&client.in_database(name))?;

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     cluster::{Cluster, bytes_of, retry},
     commands::{
-        access::audit::report_restore,
+        access::audit::RestoreRecord,
         restore::{by_kind, description::Description, start_server},
     },
     console::http::failure::Failure,
@@ -54,10 +54,14 @@ pub(super) fn start(cluster: Cluster, runs: &Arc<Runs>, id: u64) -> Result<()> {
 }
 
 async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
-    report_restore(cluster, &pending.args).await;
+    let record = RestoreRecord::of(&pending.args);
     let description = match &pending.task {
         Task::Files(prepared, changes) => match &prepared.work {
-            Work::Local(restore) => restore_locally(restore, changes.as_deref().cloned(), &controls)
+            Work::Local(restore) => record
+                .around(
+                    cluster,
+                    Box::pin(restore_locally(restore, changes.as_deref().cloned(), &controls)),
+                )
                 .await
                 .map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone())),
             Work::Agent(restore) => return submitted(restore.submit(cluster).await, &pending),
@@ -71,9 +75,15 @@ async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
                 cancel: controls.cancel,
                 ..restore.options()
             };
-            restore.run(options).await.map(Description::of_report)
+            record
+                .around(cluster, Box::pin(restore.run(options)))
+                .await
+                .map(Description::of_report)
         }
-        Task::Logs { restore, dry_run } => restore_logs(Arc::clone(restore), *dry_run, controls.cancel).await,
+        Task::Logs { restore, dry_run } => {
+            let restoring = restore_logs(Arc::clone(restore), *dry_run, controls.cancel);
+            record.around(cluster, restoring).await
+        }
     };
     State::Finished(result_view(description.unwrap_or_else(Description::of_failure)))
 }

@@ -128,6 +128,27 @@ pub async fn find_recovery_path(to: &RecoverTo, backup: &Backup) -> Result<Recov
         .await
 }
 
+/// The time up to which the archived and streamed WAL on the recovery path is complete.
+pub async fn covered_until(to: &RecoverTo, backup: &Backup) -> Result<Option<UnixMillis>> {
+    let path = find_recovery_path(to, backup).await?;
+    let (None, Some(last)) = (path.complete_at, path.reaches) else {
+        return Ok(path.complete_at);
+    };
+    let journal = to
+        .with_streamed_segments(backup.manifest.wal_segment_size)
+        .journal;
+    let reader = journal.reader().clone();
+    reader
+        .blocking(move |_| {
+            WalSource {
+                journal: &journal,
+                old_wal: None,
+            }
+            .written_at(last)
+        })
+        .await
+}
+
 /// Finds the recovery path through the archive and the replaced cluster's WAL. Blocking.
 pub(crate) fn find(
     opener: &mut BlobOpener,
