@@ -122,6 +122,8 @@ enum Command {
     /// Follow, finish or resume an instant restore on this host.
     #[command(subcommand)]
     Instant(InstantCommand),
+    #[command(after_help = "Example:\n  holdfast-agent promote /var/lib/holdfast-restore/postgres")]
+    Promote(holdfast_driver_postgres::restore::PromoteArgs),
     /// Archive or fetch WAL for a PostgreSQL server on this host.
     #[command(subcommand)]
     Wal(WalCommand),
@@ -371,6 +373,7 @@ async fn run(command: Command) -> Result<()> {
                 None => Consent::revoke(&state_dir).map(|()| report("this host allows no recovery\n")),
             }
         }
+        Command::Promote(args) => args.run().map(|text| report(&text)),
         Command::AllowUndo(args) => args.run().map(|text| report(&text)),
         Command::Instant(command) => instant::run(command, crate::kinds::tables()).await,
         Command::Protect(args) => protect::run(args).await,

@@ -2,6 +2,7 @@
 //! restore cannot see that data.
 
 use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, fault, format_size};
+use holdfast_fs::Disk;
 use holdfast_proto::v1::RestoreSpec;
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
@@ -113,13 +114,13 @@ impl Projection {
             .metadata()
             .map_err(fault::io_at("inspect", existing))?
             .dev();
-        let space = rustix::fs::statvfs(existing).map_err(fault::io_at("inspect", existing))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        let free = Disk::at(existing)
+            .map_err(fault::io_at("inspect", existing))?
+            .usable();
         let needed = bytes.saturating_add(self.reserved.get(&device).copied().unwrap_or(0));
-        // Some network file systems report no size.
-        if bytes > 0 && space.f_blocks > 0 && needed > free {
+        if bytes > 0 && needed > free {
             return Err(fault::invalid(format!(
-                "the plan needs {} on the file system of {}, but only {} is free; free some space",
+                "the plan needs {} on the file system of {}, but only {} is free above its reserve; free some space",
                 format_size(needed),
                 dir.display(),
                 format_size(free)

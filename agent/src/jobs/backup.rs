@@ -50,6 +50,8 @@ pub struct BackupOutcome {
     pub notes: Vec<String>,
     /// Problems that need attention although the snapshot was committed.
     pub warnings: Vec<String>,
+    /// How the backup has left an application stopped or unreachable.
+    pub disruptions: Vec<String>,
 }
 
 /// Backs up a source, running its hooks before and after.
@@ -312,6 +314,12 @@ impl BackupRun<'_> {
                         .state
                         .remember_head(self.source, self.session.sequence);
                     let mut notes = capture.notes();
+                    if !outcome.kits.is_empty() {
+                        let kits = holdfast_core::count_of(outcome.kits.len() as u64, "file");
+                        notes.push(format!(
+                            "skipped {kits} with a recovery kit, which no backup may contain"
+                        ));
+                    }
                     notes.extend(changed_files_note(
                         outcome,
                         stats.files_changing.load(Ordering::Relaxed),
@@ -322,6 +330,7 @@ impl BackupRun<'_> {
                         partial,
                         notes,
                         warnings: capture.warnings(),
+                        disruptions: outcome.disruptions.clone(),
                     });
                 }
                 CommitOutcome::MissingChunks(missing_ids) => {

@@ -23,7 +23,7 @@ pub(super) async fn execute(
     offer: &JobOffer,
     source_lock: Arc<tokio::sync::Mutex<()>>,
 ) -> JobResult {
-    match dispatch(context, offer, &source_lock).await {
+    let mut result = match dispatch(context, offer, &source_lock).await {
         Ok(result) => {
             let stats = result.stats.as_ref();
             tracing::info!(
@@ -45,7 +45,11 @@ pub(super) async fn execute(
                 ..failed(&error)
             }
         }
-    }
+    };
+    result
+        .findings
+        .extend(sources::findings(Code::Saved, context.aside.notes()));
+    result
 }
 
 /// Calls the implementation for the offer's kind of work.
@@ -68,7 +72,7 @@ async fn dispatch(
         }
         Some(Kind::Restore(spec)) => job::run(context, &source_of(offer)?, spec).await,
         Some(Kind::ClusterRestore(spec)) => {
-            cluster::run(context, &source_of(offer)?, spec, offer.may_start_privately).await
+            cluster::run(context, &source_of(offer)?, spec, !offer.may_start_privately).await
         }
         Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
         Some(Kind::Undo(work)) => Box::pin(undo::run(context, &source_of(offer)?, work)).await,
@@ -93,7 +97,8 @@ fn backup_result(outcome: backup::BackupOutcome) -> JobResult {
         state: if outcome.partial { "partial" } else { "succeeded" }.into(),
         snapshot: outcome.snapshot.as_bytes().to_vec().into(),
         stats: Some(outcome.stats),
-        findings: sources::findings(Code::Warning, outcome.warnings)
+        findings: sources::findings(Code::Disruption, outcome.disruptions)
+            .chain(sources::findings(Code::Warning, outcome.warnings))
             .chain(sources::findings(Code::Note, outcome.notes))
             .collect(),
         ..JobResult::default()

@@ -125,9 +125,17 @@ impl Task {
     async fn follow(&self, config: &Arc<Config>, stop: &CancellationToken) {
         let restart_loop = async {
             let mut pause = RESTART_PAUSE.0;
+            // All runs share one follower, which may hold resources on the server between them.
+            let follower = self.follower();
             while !stop.is_cancelled() {
                 let started_at = Instant::now();
-                let result = self.attempt(Step::Follow, self.context(config, stop)).await;
+                let result = match follower.clone() {
+                    Ok(follower) => {
+                        self.attempt(follower, Step::Follow, self.context(config, stop))
+                            .await
+                    }
+                    Err(error) => Err(error),
+                };
                 if self.is_synchronous() && result.as_ref().is_err_and(|error| error.kind.is_transient()) {
                     pause = pause.min(SYNCHRONOUS_PAUSE_MAX);
                 }
@@ -161,8 +169,11 @@ impl Task {
         while !stop.is_cancelled() {
             let removed = async {
                 // Without saved settings or a supported kind, the follower never ran.
-                if self.dir.join(SETTINGS_FILE).exists() && self.follower().is_ok() {
-                    self.attempt(Step::CleanUp, self.context(config, stop)).await?;
+                if self.dir.join(SETTINGS_FILE).exists()
+                    && let Ok(follower) = self.follower()
+                {
+                    self.attempt(follower, Step::CleanUp, self.context(config, stop))
+                        .await?;
                 }
                 let dir = self.dir.clone();
                 blocking(
@@ -192,9 +203,8 @@ impl Task {
     }
 
     /// Calls the follower once, in a task of its own, so that it can be aborted and a panic becomes an error.
-    async fn attempt(&self, step: Step, context: FollowerContext) -> Result<()> {
+    async fn attempt(&self, follower: Arc<dyn Follower>, step: Step, context: FollowerContext) -> Result<()> {
         self.shared.status.lock().begin(step == Step::CleanUp);
-        let follower = self.follower()?;
         self.prepare(context.dir.clone()).await?;
         let stop = context.stop.clone();
         let runtime = self.is_synchronous().then(commit_runtime).flatten();
@@ -250,10 +260,11 @@ impl Task {
         postgres.is_some_and(|spec| spec.streaming == "sync")
     }
 
-    fn follower(&self) -> Result<Box<dyn Follower>> {
+    fn follower(&self) -> Result<Arc<dyn Follower>> {
         let work = Work::from_wire(None, self.settings.postgres.clone(), self.settings.spec.clone())?;
         kinds::open(work)?
             .follower()
+            .map(Arc::from)
             .ok_or_else(|| fault::invalid("this agent cannot follow sources of this kind; upgrade it"))
     }
 

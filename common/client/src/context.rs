@@ -1,6 +1,12 @@
 //! The administrator's context: their identity, the cluster's addresses and the trusted keys. It is stored in
 //! `$HOLDFAST_CONFIG_DIR` and is readable only by its owner.
 
+mod kit_record;
+mod secrets;
+
+pub use kit_record::KitRecord;
+pub use secrets::{ASK_PASSPHRASE, Secrets};
+
 use crate::Notices;
 use holdfast_core::{
     ClusterId, Fault, Name, Result,
@@ -10,7 +16,7 @@ use holdfast_net::{
     Role,
     client::merged,
     durable,
-    keys::{PublicKey, SealingKey, SealingRecipient, SigningKey, TlsKey},
+    keys::{PublicKey, SealingRecipient, TlsKey},
     pem,
     pki::TlsIdentity,
 };
@@ -27,8 +33,6 @@ use zeroize::Zeroizing;
 const CONTEXT_FILE: &str = "context.toml";
 const IDENTITY_FILE: &str = "admin.pem";
 const ROOT_CERTIFICATE_FILE: &str = "root-certificate.pem";
-const SIGNING_KEY_FILE: &str = "signing-key.pem";
-const SEALING_KEY_FILE: &str = "sealing-key.txt";
 /// A user's context has this file and the next two, in the form that other gRPC clients expect. They replace the
 /// administrator's certificate and key files.
 const USER_CERTIFICATE: &str = "user.crt";
@@ -55,9 +59,8 @@ pub struct Context {
     pub tls: TlsIdentity,
     /// The cluster's root certificate.
     pub root: CertificateDer<'static>,
-    pub signing: SigningKey,
-    /// The key that decrypts vault keys.
-    pub sealing: SealingKey,
+    /// Empty while the context is locked; see [`Self::secrets`].
+    pub secrets: std::sync::OnceLock<Secrets>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -117,8 +120,7 @@ impl Context {
             admin_public_keys: self.admin_public_keys.clone(),
             tls,
             root: self.root.clone(),
-            signing: SigningKey::generate()?,
-            sealing: SealingKey::generate(),
+            secrets: Secrets::generate()?.into(),
         })
     }
 
@@ -141,11 +143,7 @@ impl Context {
             ROOT_CERTIFICATE_FILE,
             pem::encode_certificate(&self.root).as_bytes(),
         )?;
-        write(
-            SIGNING_KEY_FILE,
-            pem::encode_key(&self.signing.to_pkcs8()?).as_bytes(),
-        )?;
-        write(SEALING_KEY_FILE, self.sealing.to_text().as_bytes())?;
+        self.save_secrets()?;
         // Write this file last, because its presence marks the directory as complete.
         self.save_context_file(self.addresses.clone())
     }
@@ -205,7 +203,7 @@ impl Context {
             .with_hint("upgrade holdfastctl"));
         }
         let is_user = dir.join(USER_KEY).exists() && !dir.join(IDENTITY_FILE).exists();
-        let (tls, root_pem, signing, sealing) = if is_user {
+        let (tls, root_pem, secrets) = if is_user {
             let key = pem::private_key(&read(USER_KEY)?)?;
             let chain = pem::certificates(&read(USER_CERTIFICATE)?)?;
             let tls = TlsKey::from_pkcs8(&key).and_then(|key| TlsIdentity::new(chain, key))?;
@@ -216,20 +214,13 @@ impl Context {
                 )));
             }
             // A user has no signing or sealing key, so placeholders are generated.
-            (
-                tls,
-                read(USER_ROOT)?,
-                SigningKey::generate(),
-                SealingKey::generate(),
-            )
+            (tls, read(USER_ROOT)?, Secrets::generate()?.into())
         } else {
             check_private(&dir.join(IDENTITY_FILE))?;
-            let signing_pkcs8 = pem::private_key(&read(SIGNING_KEY_FILE)?)?;
             (
                 TlsIdentity::load(&dir.join(IDENTITY_FILE))?,
                 read(ROOT_CERTIFICATE_FILE)?,
-                SigningKey::from_pkcs8(&signing_pkcs8),
-                read(SEALING_KEY_FILE)?.parse()?,
+                Secrets::load(&dir, read)?,
             )
         };
         Ok(Self {
@@ -244,8 +235,7 @@ impl Context {
                 .collect::<Result<_>>()?,
             tls,
             root: pem::certificates(&root_pem)?.swap_remove(0),
-            signing: signing?,
-            sealing,
+            secrets,
             dir,
         })
     }
@@ -323,18 +313,17 @@ pub mod tests {
         let chain = root
             .issue_admin(&identity, &key.certificate_request().unwrap(), now)
             .unwrap();
-        let signing = SigningKey::generate().unwrap();
+        let secrets = Secrets::generate().unwrap();
         Context {
             dir: dir.join("holdfast"),
             cluster,
             cluster_name: "test".parse().unwrap(),
             addresses: vec!["127.0.0.1:1".into()],
-            recovery_recipient: SealingKey::generate().recipient(),
-            admin_public_keys: vec![signing.public()],
+            recovery_recipient: holdfast_net::keys::SealingKey::generate().recipient(),
+            admin_public_keys: vec![secrets.signing.public()],
             tls: TlsIdentity::new(chain, key).unwrap(),
             root: root.certificate().clone(),
-            signing,
-            sealing: SealingKey::generate(),
+            secrets: secrets.into(),
         }
     }
 
@@ -349,10 +338,16 @@ pub mod tests {
         context.save().unwrap();
         let again = Context::load(context.dir.clone()).unwrap();
         assert_eq!(again.cluster, context.cluster);
-        assert_eq!(again.signing.public(), context.signing.public());
-        assert_eq!(*again.sealing.to_text(), *context.sealing.to_text());
+        assert_eq!(
+            again.secrets().unwrap().signing.public(),
+            context.secrets().unwrap().signing.public()
+        );
+        assert_eq!(
+            *again.secrets().unwrap().sealing.to_text(),
+            *context.secrets().unwrap().sealing.to_text()
+        );
         assert_eq!(again.tls.identity(), context.tls.identity());
-        for name in [CONTEXT_FILE, IDENTITY_FILE, SIGNING_KEY_FILE, SEALING_KEY_FILE] {
+        for name in [CONTEXT_FILE, IDENTITY_FILE, "signing-key.pem", "sealing-key.txt"] {
             let path = context.dir.join(name);
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
             let fault = Context::load(context.dir.clone()).err().unwrap();

@@ -25,7 +25,9 @@ use std::{
 use zeroize::Zeroizing;
 
 /// Maximum size of a key file; enough for thousands of key epochs.
-const KEY_FILE_LEN_MAX: usize = 1024 * 1024;
+pub(crate) const KEY_FILE_LEN_MAX: usize = 1024 * 1024;
+/// The beginning of an encrypted key file.
+const AGE_HEADER: &[u8] = b"age-encryption.org/";
 /// Extension of the key files.
 const KEY_EXTENSION: &str = "key";
 /// Extension of the files that hold a `VaultNote`.
@@ -44,7 +46,7 @@ pub struct VaultNote {
 pub type VaultNotes = BTreeMap<VaultId, VaultNote>;
 
 impl Context {
-    fn key_file(&self, vault: VaultId) -> PathBuf {
+    pub(crate) fn key_file(&self, vault: VaultId) -> PathBuf {
         self.keyring_dir().join(format!("{vault}.{KEY_EXTENSION}"))
     }
 
@@ -56,26 +58,49 @@ impl Context {
         }
         check_private(&path)?;
         let bytes = Zeroizing::new(durable::read(&path, KEY_FILE_LEN_MAX)?);
+        if bytes.starts_with(AGE_HEADER) {
+            let plaintext = sealed::age_open(&bytes, &self.secrets()?.sealing, KEY_FILE_LEN_MAX)?;
+            return decode(&plaintext, vault).map(Some);
+        }
         decode(&bytes, vault).map(Some)
+    }
+
+    /// Writes a key file. In a locked context, it is encrypted.
+    pub(crate) fn write_keys(&self, keys: &VaultKeys) -> Result<()> {
+        let write = |bytes: &[u8]| {
+            Ok(durable::write(
+                &self.key_file(keys.vault()),
+                bytes,
+                durable::PRIVATE_FILE,
+            )?)
+        };
+        if self.is_locked() {
+            return write(&sealed::age_seal(
+                &keys.encode(),
+                &[self.secrets()?.sealing.recipient()],
+            )?);
+        }
+        write(&keys.encode())
     }
 
     /// Whether the keyring has a key file of any vault.
     pub fn has_keys(&self) -> Result<bool> {
+        Ok(!self.vaults_with_keys()?.is_empty())
+    }
+
+    pub(crate) fn vaults_with_keys(&self) -> Result<Vec<VaultId>> {
         let dir = self.keyring_dir();
         let listing_error = || io(format!("list {}", dir.display()));
-        if !dir.try_exists().map_err(listing_error())? {
-            return Ok(false);
-        }
-        for entry in fs::read_dir(&dir).map_err(listing_error())? {
-            let path = entry.map_err(listing_error())?.path();
-            if path
-                .extension()
-                .is_some_and(|extension| extension == KEY_EXTENSION)
-            {
-                return Ok(true);
+        let mut vaults = Vec::new();
+        if dir.try_exists().map_err(listing_error())? {
+            for entry in fs::read_dir(&dir).map_err(listing_error())? {
+                let name = entry.map_err(listing_error())?.file_name();
+                if let Some((vault, KEY_EXTENSION)) = name.to_string_lossy().split_once('.') {
+                    vaults.extend(vault.parse::<VaultId>().ok());
+                }
             }
         }
-        Ok(false)
+        Ok(vaults)
     }
 
     /// Loads all vault notes. A vault that was last used with an older Holdfast release has no note.
@@ -159,12 +184,7 @@ impl Context {
             }
             _ => {}
         }
-        durable::write(
-            &self.key_file(keys.vault()),
-            &keys.encode(),
-            durable::PRIVATE_FILE,
-        )
-        .map_err(Fault::from)
+        self.write_keys(keys)
     }
 
     /// A vault's keys including its current epoch: from the keyring, or else from its key object.
@@ -237,16 +257,17 @@ impl Context {
         if self.newest_keys(vault).is_none() {
             self.check_signer(vault)?;
         }
-        self.open_keys_with(&self.sealing, vault).map_err(|fault| {
-            // This happens if another administrator encrypted the keys, which only the recovery kit and that
-            // administrator can then decrypt.
-            if fault.kind == ErrorKind::Denied && fault.hint.is_none() {
-                let message = format!("cannot open the keys of vault {}: {}", vault.name, fault.message);
-                Fault { message, ..fault }.with_hint(self.key_remedy())
-            } else {
-                fault
-            }
-        })
+        self.open_keys_with(&self.secrets()?.sealing, vault)
+            .map_err(|fault| {
+                // This happens if another administrator encrypted the keys, which only the recovery kit and that
+                // administrator can then decrypt.
+                if fault.kind == ErrorKind::Denied && fault.hint.is_none() {
+                    let message = format!("cannot open the keys of vault {}: {}", vault.name, fault.message);
+                    Fault { message, ..fault }.with_hint(self.key_remedy())
+                } else {
+                    fault
+                }
+            })
     }
 
     /// Like `open_keys`, but decrypts with `key`.
@@ -278,15 +299,24 @@ impl Context {
     /// `number` is its number among the vault's key objects.
     pub fn seal_keys(&self, keys: &VaultKeys, name: &Name, number: u32) -> Result<Vec<u8>> {
         self.check_can_sign(name)?;
-        let recipients = [self.recovery_recipient.clone(), self.sealing.recipient()];
+        let recipients = [
+            self.recovery_recipient.clone(),
+            self.secrets()?.sealing.recipient(),
+        ];
         let header = SealedHeader {
             kind: SealedKind::VaultKeys,
             vault: keys.vault(),
             number,
         };
         let label = (name, keys.current_epoch());
-        sealed::seal_and_sign_epoch(&keys.encode(), label, &recipients, &self.signing, header)
-            .map_err(Fault::from)
+        sealed::seal_and_sign_epoch(
+            &keys.encode(),
+            label,
+            &recipients,
+            &self.secrets()?.signing,
+            header,
+        )
+        .map_err(Fault::from)
     }
 }
 

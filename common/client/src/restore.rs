@@ -14,7 +14,7 @@ mod stream;
 
 pub use agent::AgentRestore;
 pub use holdfast_driver_postgres::restore::recovery_spec;
-pub use local::{LocalOutcome, LocalRestore};
+pub use local::{LocalOutcome, LocalRestore, local_aside};
 pub use recovery::{Chosen, choose, choose_to};
 pub use request::{Action, FileOptions, RecoveryOptions, RestoreLayout, RestoreRequest};
 pub use resolved::{Changes, Resolved, directory, this_host};
@@ -196,6 +196,7 @@ pub async fn prepare_without_keys(cluster: &Cluster, request: &RestoreRequest) -
             time: Time(row.finished_millis),
         },
         changes_database: false,
+        overwrites_rows: false,
     };
     Ok(Some(Prepared {
         resolved,

@@ -74,6 +74,10 @@ pub enum Code {
     UnknownKey,
     /// A store or controller could not be verified.
     NotVerified,
+    /// A backup has left an application stopped or unreachable.
+    Disruption,
+    /// Where a restore has saved the files that it replaced.
+    Saved,
 }
 
 impl Code {

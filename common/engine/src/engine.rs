@@ -189,6 +189,7 @@ fn into_outcome(shared: Shared, entries: RootEntries) -> Result<Outcome> {
     let lost = std::mem::take(&mut *shared.lost.lock());
     let file_counts = std::mem::take(&mut *shared.file_counts.lock());
     Ok(Outcome {
+        disruptions: Vec::new(),
         wal: None,
         is_increment: false,
         found_missed_changes: false,
@@ -203,6 +204,7 @@ fn into_outcome(shared: Shared, entries: RootEntries) -> Result<Outcome> {
         unused_excludes: unused.map(str::to_owned).collect(),
         changed: shared.live.changed.into_sorted(),
         server_dirs: shared.live.server_dirs.into_sorted(),
+        kits: shared.live.kits.into_sorted(),
         uids,
         gids,
     })

@@ -13,6 +13,7 @@ use holdfast_core::{
 };
 use holdfast_net::client::{ClientTls, Connection, connect_pool_with_retries};
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobProgress, JobResult};
+use holdfast_restore::files::Aside;
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -89,6 +90,8 @@ pub struct JobContext {
     /// The drivers that determine which data the other sources of this host cover. Without them, none is covered.
     pub setups: Setups,
     pub trace: JobTrace,
+    /// Where a restore saves the files that it replaces.
+    pub aside: Aside,
     phase: Mutex<Phase>,
     /// The progress that another process has reported, if that process runs the job.
     delegated_progress: Mutex<Option<JobProgress>>,
@@ -105,6 +108,7 @@ impl JobContext {
         scratch_turn: Arc<tokio::sync::Mutex<()>>,
     ) -> Self {
         Self {
+            aside: Aside::new(config.state_dir.join("replaced")),
             job,
             attempt,
             state,

@@ -135,6 +135,7 @@ pub fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: bool) ->
     RestoreOptions {
         // The default, because a PostgreSQL cluster has no privileged files. A restore of files overrides it.
         unprivileged: true,
+        aside: Some(context.aside.clone()),
         dry_run,
         progress: Arc::clone(progress),
         cancel: Arc::clone(&context.cancel),

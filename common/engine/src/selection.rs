@@ -252,6 +252,11 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
         .as_ref()
         .map_or_else(|| resolved.clone(), |name| resolved.join(OsStr::from_bytes(name)));
     check_allowed(&real_path, allow)?;
+    if left_out::holds_keys(&dir, b".") || left_out::holds_keys(&dir, b"..") {
+        return Err(fault::denied(format!(
+            "root {root:?} has Holdfast's keys, which no backup may contain; remove it from the source"
+        )));
+    }
     let dir_stat = stat_root_dir(&dir, path)?;
     let root_has_entry = |name: &Path| {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;

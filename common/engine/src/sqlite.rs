@@ -8,6 +8,7 @@ mod copy;
 mod integrity;
 mod locks;
 mod passes;
+mod rollback;
 mod watchdog;
 
 pub(crate) use copy::is_self_contained;

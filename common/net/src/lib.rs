@@ -21,7 +21,7 @@ pub mod retry;
 pub mod server;
 pub mod status;
 
-pub use credentials::{kit, sealed, seed, settings_key, token};
+pub use credentials::{kit, passphrase, sealed, seed, settings_key, token};
 pub use error::{NetError, Result};
 pub use host::{durable, notify, preflight, settings, shutdown};
 pub use identity::{CONTROLLER_DNS_NAME, Identity, Role};

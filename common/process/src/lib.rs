@@ -3,8 +3,10 @@
 #![forbid(unsafe_code)]
 
 mod group;
+mod network;
 mod run_as;
 
 pub use group::{ProcessGroup, spawn_group, supervise};
-pub use run_as::{Network, RunAs};
+pub use network::Network;
+pub use run_as::RunAs;
 pub use rustix::process::Signal;

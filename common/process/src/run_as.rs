@@ -1,5 +1,6 @@
 //! Runs programs as another user, optionally without network access.
 
+use crate::Network;
 use holdfast_core::Accounts;
 use std::{
     os::unix::process::CommandExt as _,
@@ -9,9 +10,6 @@ use std::{
 
 /// A util-linux program that sets supplementary groups, which the standard library cannot do.
 const SETPRIV: &str = "/usr/bin/setpriv";
-/// The value of `PGREQUIREPEER` for `Network::Isolated`. libpq uses a Unix socket only if the server runs as the user
-/// that this variable names. No user name contains a colon, so every socket is refused.
-const NO_PEER: &str = "nobody: this is a Holdfast drill";
 
 /// The user and group that a program runs as, such as the owner of a PostgreSQL data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,17 +18,6 @@ pub struct RunAs {
     pub uid: u32,
     /// The group ID.
     pub gid: u32,
-}
-
-/// The network access of a program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Network {
-    /// The same access as every other process on this host.
-    Shared,
-    /// No network: the program runs in its own network namespace. Unix sockets in the file system still work.
-    None,
-    /// As `None`, and libpq also refuses Unix sockets, so `postgres_fdw` and `dblink` cannot reach a server on this host.
-    Isolated,
 }
 
 impl RunAs {
@@ -49,14 +36,17 @@ impl RunAs {
         Self { uid, gid }
     }
 
-    /// Builds a command that runs `program` as this user, if this process is permitted to switch users.
+    /// Builds a command that runs `program` as this user, if this process is permitted to switch users. Start it with
+    /// [`Network::spawn`].
     pub fn command(self, program: &Path, network: Network) -> Command {
         let is_root = rustix::process::geteuid().is_root();
         let groups: Vec<String> = self.supplementary_groups().iter().map(u32::to_string).collect();
         let mut command = match network {
             // Keep the supplementary groups, because Debian's PostgreSQL servers read their TLS key as members of the
             // group ssl-cert.
-            Network::Shared if is_root && !groups.is_empty() && Path::new(SETPRIV).exists() => {
+            Network::Shared | Network::Inbound
+                if is_root && !groups.is_empty() && Path::new(SETPRIV).exists() =>
+            {
                 let mut command = Command::new(SETPRIV);
                 command.args([
                     format!("--reuid={}", self.uid),
@@ -66,14 +56,14 @@ impl RunAs {
                 command.arg("--").arg(program);
                 command
             }
-            Network::Shared => {
+            Network::Shared | Network::Inbound => {
                 let mut command = Command::new(program);
                 if is_root {
                     command.uid(self.uid).gid(self.gid);
                 }
                 command
             }
-            Network::None | Network::Isolated => {
+            Network::None => {
                 let mut command = Command::new("unshare");
                 command.args(self.unshare_arguments(is_root)).arg(program);
                 command
@@ -81,9 +71,6 @@ impl RunAs {
         };
         for name in holdfast_core::OWN_ENVIRONMENT {
             command.env_remove(name);
-        }
-        if network == Network::Isolated {
-            command.env("PGREQUIREPEER", NO_PEER);
         }
         command.stdin(Stdio::null());
         command
@@ -143,13 +130,11 @@ impl RunAs {
         arguments
     }
 
-    /// Checks that programs can run without a network on this host.
-    pub fn try_without_network(self) -> Result<(), String> {
-        let result = self.command(Path::new("true"), Network::None).output();
-        match result {
-            Ok(output) if output.status.success() => Ok(()),
-            Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-            Err(error) => Err(format!("cannot run unshare from util-linux: {error}")),
+    /// The strictest isolation that this host permits.
+    pub fn strictest_network(self) -> Network {
+        match self.command(Path::new("true"), Network::None).output() {
+            Ok(output) if output.status.success() => Network::None,
+            _ => Network::Inbound,
         }
     }
 }

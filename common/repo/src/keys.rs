@@ -328,9 +328,12 @@ impl VaultKeys {
             .into()
     }
 
-    /// Derives the password that all members of a source use for its database.
-    pub fn login_secret(&self, source: &str) -> Zeroizing<[u8; 32]> {
-        self.endorse(b"database login", source.as_bytes()).into()
+    /// Derives the password that all members of a source use for its database during a key epoch.
+    pub fn login_secret(&self, source: &str, epoch: u32) -> Result<Zeroizing<[u8; 32]>, RepoError> {
+        match epoch {
+            1 => Ok(self.endorse(b"database login", source.as_bytes()).into()),
+            _ => self.subkey(epoch, b"database login", source.as_bytes()),
+        }
     }
 
     /// Whether `mac` is a valid endorsement of these public keys.

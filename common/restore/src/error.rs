@@ -282,8 +282,8 @@ Self::Store(error) if error.is_denied() => Some(cause::Cause::Unreadable.hint().
                     .into(),
             ),
             Self::NoRoom(_) => Some(
-                "free space at the target, or restore less with --path; --delete frees space only after the \
-                 restore; --no-space-check skips this check"
+                "free space there, or restore less with --path; with --overwrite, the replaced files are not saved; \
+                 --no-space-check skips this check"
                     .into(),
             ),
             Self::Declined => Some("--keep-newer or --only-missing keep existing files; --dry-run shows more of the plan".into()),

@@ -12,6 +12,7 @@
 //! restore plan. Each file is then written under a temporary name and renamed once it is complete and durable.
 //! Deletions come last, and only if nothing failed.
 
+mod aside;
 mod content;
 mod delete;
 mod dir;
@@ -44,6 +45,7 @@ use crate::{
         wanted::Wanted,
     },
 };
+pub use aside::Aside;
 pub use delete::is_mount;
 pub use delete::on_removal::OnRemoval;
 use dir::Dir;
@@ -180,8 +182,9 @@ fn run_selected(
         .files
         .saturating_mul(survey::block_size(location.nearest.as_fd()));
     let free_inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
-    let can_skip_survey =
-        is_empty && totals.bytes.saturating_add(padding) <= space.free && totals.files <= free_inodes;
+    let can_skip_survey = is_empty
+        && totals.bytes.saturating_add(padding) <= space.free.saturating_sub(space.reserve)
+        && totals.files <= free_inodes;
     let needs_survey = !can_skip_survey && !options.is_database_cluster();
     let mut surveyed = if options.dry_run || needs_survey {
         let owner_map = find_owner_map(opener);
@@ -229,6 +232,9 @@ fn run_selected(
         }
         let asked_at = std::time::Instant::now();
         approve_plan(&plan, options)?;
+        if let Some(aside) = options.aside().filter(|_| plan.is_risky() && !options.dry_run) {
+            aside.prepare()?;
+        }
         // While a person read the plan, an application may have opened a database or left a log.
         if plan.databases.count > 0 && !options.dry_run && asked_at.elapsed() > SURVEY_AGE_MAX {
             let owner_map = find_owner_map(opener);

@@ -179,12 +179,14 @@ pub(crate) enum Command {
                                 holdfastctl restore [OPTIONS] --into <SERVER> <SOURCE>\n       \
                                 holdfastctl restore [OPTIONS] --to <TO> --group <GROUP>")]
     Restore(RestoreArgs),
-    // These four commands are documented on their argument types.
+    // These five commands are documented on their argument types.
     Events(EventsArgs),
     Undo(UndoArgs),
     Mount(MountArgs),
     #[command(subcommand)]
     Instant(InstantCommand),
+    #[command(after_help = "Example:\n  holdfastctl promote /srv/pg/restored")]
+    Promote(holdfast_driver_postgres::restore::PromoteArgs),
     /// List the files in a snapshot.
     #[command(after_help = examples::LS)]
     Ls {

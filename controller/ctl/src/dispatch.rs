@@ -34,6 +34,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
     let Cli {
         config_dir, command, ..
     } = cli;
+    holdfast_client::context::ASK_PASSPHRASE.get_or_init(|| crate::commands::access::custody::ask_passphrase);
     match command {
         // Commands that must work without a cluster.
         Command::Init(args) => init::run(context::directory(config_dir)?, &args).await,
@@ -153,6 +154,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Events(args) => events::run(config_dir, &args).await,
         Command::Undo(args) => undo::run(&connect(config_dir).await?, &args).await,
         Command::Mount(args) => mount::run(config_dir, args).await,
+        Command::Promote(args) => {
+            tokio::task::block_in_place(|| args.run()).map(|text| crate::output::report(&text))
+        }
         Command::Instant(command) => instant::run(config_dir, command).await,
         Command::Ls {
             source,

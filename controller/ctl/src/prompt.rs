@@ -83,7 +83,7 @@ pub(crate) fn secret(label: &str, option: &str, file: Option<&Path>) -> Result<Z
     Ok(Zeroizing::new(line.to_owned()))
 }
 
-fn read_all(input: impl std::io::Read) -> std::io::Result<Zeroizing<Vec<u8>>> {
+pub(crate) fn read_all(input: impl std::io::Read) -> std::io::Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::new());
     input.take(INPUT_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)

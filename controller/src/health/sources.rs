@@ -496,12 +496,13 @@ fn agent_warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern
     let mut findings = outcome.into_iter().flat_map(|outcome| outcome.findings);
     // Skip warnings with a fix: only anomalies have one, and they are reported separately.
     Ok(findings
-        .find(|finding| finding.code() == Code::Warning && finding.fix.is_empty())
+        .find(|finding| matches!(finding.code(), Code::Warning | Code::Disruption) && finding.fix.is_empty())
         .map(|finding| {
             let name = &latest.source;
             let text = format!("its last backup created a snapshot, but {}", finding.why);
             Concern {
                 since: latest.finished_at,
+                is_broken: finding.code() == Code::Disruption,
                 ..Concern::new(
                     kinds::backup_warning(name),
                     format!("warning {name}"),

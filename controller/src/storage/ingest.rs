@@ -21,6 +21,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use holdfast_core::{PackId, limits};
+use holdfast_fs::Disk;
 use holdfast_repo::{
     PackDirectory,
     pack::{HEADER_LEN, TRAILER_LEN},
@@ -31,9 +32,6 @@ use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 use uploads::{UploadGuard, Uploads};
 
-/// Upper limit of the default reserve, which is otherwise 2 % of the store. The reserve is kept free for commits,
-/// deletions and garbage collection.
-const RESERVE_MAX: u64 = 10 << 30;
 /// How often to check for interrupted uploads that can be discarded.
 const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum length of a pack.
@@ -58,7 +56,7 @@ pub struct Announced {
 }
 
 impl Ingest {
-    /// Creates the ingest for `store`. `reserve` is in bytes; `None` means the smaller of 2 % and 10 GiB.
+    /// Creates the ingest for `store`. `reserve` is in bytes; `None` selects the default.
     pub fn new(
         store: Arc<dyn Store>,
         index: Arc<ChunkIndex>,
@@ -292,9 +290,9 @@ fn check_len(len: u64) -> Result<()> {
     Ok(())
 }
 
-/// The reserve of a store of `total` bytes.
+/// The reserve of a store of `total` bytes. It is kept free for other programs, commits, deletions and garbage collection.
 pub(crate) fn reserve_of(configured: Option<u64>, total: u64) -> u64 {
-    configured.unwrap_or_else(|| (total / 50).min(RESERVE_MAX))
+    configured.unwrap_or_else(|| Disk::backup_reserve(total))
 }
 
 /// Whether a store refuses backups: it does so as soon as the next pack would not fit above the reserve.

@@ -15,6 +15,7 @@ use crate::{
     storage::ingest::reserve_of,
 };
 use holdfast_core::{ErrorKind, StreamRange, UnixMillis, limits};
+use holdfast_fs::Disk;
 use holdfast_repo::{
     RepoError,
     stream::Frame,
@@ -429,12 +430,8 @@ impl TailLog {
     }
 
     fn check_space(&self, len: u64, reserve: Reserve) -> Result<()> {
-        let space = rustix::fs::statvfs(&self.store)
-            .map_err(|error| Error::io("check the free space of", &self.store, error.into()))?;
-        let (total, free) = (
-            space.f_blocks.saturating_mul(space.f_frsize),
-            space.f_bavail.saturating_mul(space.f_frsize),
-        );
+        let Disk { total, free } = Disk::at(&self.store)
+            .map_err(|error| Error::io("check the free space of", &self.store, error))?;
         if free >= (reserve_of(reserve.configured, total) / reserve.divisor).saturating_add(len) {
             return Ok(());
         }

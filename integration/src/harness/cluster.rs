@@ -129,6 +129,7 @@ impl Cluster {
                 .chain(cluster.options.init_args.iter().map(OsStr::new)),
             )
             .ok();
+        fs::write(cluster.config_dir().join("kit.json"), r#"{"is_confirmed": true}"#).unwrap();
         cluster
     }
 
@@ -223,6 +224,7 @@ impl Cluster {
             .current_dir(self.dir.path())
             .env("HOLDFAST_CONFIG_DIR", self.config_dir())
             .env("XDG_CACHE_HOME", self.dir().join("cache"))
+            .env("XDG_STATE_HOME", self.dir().join("user-state"))
             .env(
                 "HOLDFAST_LOG",
                 self.options

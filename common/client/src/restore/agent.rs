@@ -4,7 +4,7 @@ use super::RestoreRequest;
 use crate::cluster::{Cluster, Control, bytes_of, job_id, request_id};
 use bytes::Bytes;
 use holdfast_core::{
-    JobId, Name, Result, SnapshotId,
+    ErrorKind, Fault, JobId, Name, Result, SnapshotId,
     fault::{invalid, unsupported},
 };
 use holdfast_driver_postgres::restore::TargetAction;
@@ -44,6 +44,7 @@ impl AgentRestore {
 
     /// Creates the job. Each call is a new request.
     pub async fn submit(&self, cluster: &Cluster) -> Result<JobId> {
+        cluster.require_connected(&self.agent).await?;
         let (request_id, agent) = (request_id(), self.agent.to_string());
         match &self.spec {
             Spec::Postgres(spec) => {
@@ -83,6 +84,12 @@ pub(super) fn refuse_local_only_options(request: &RestoreRequest) -> Result<()> 
             "run holdfastctl on that host, or restore with --action pause and configure the standby there",
         );
     }
+    if request.recovery.publish.is_some() {
+        return local_only(
+            "--publish",
+            "run holdfastctl on that host, or forward the copy's socket with SSH",
+        );
+    }
     if request.recovery.server_options.is_some() {
         return local_only(
             "--server-options",
@@ -97,6 +104,26 @@ pub(super) fn refuse_local_only_options(request: &RestoreRequest) -> Result<()> 
         )));
     }
     Ok(())
+}
+
+impl Cluster {
+    /// Refuses to queue a restore, which could replace files that are written before the agent returns.
+    pub async fn require_connected(&self, agent: &Name) -> Result<()> {
+        let request = |after| v1::ListRequest { after, limit: 0 };
+        let agents = self
+            .list(Control::list_agents, request, |page| (page.agents, page.next))
+            .await?;
+        if agents
+            .iter()
+            .any(|found| found.name == agent.as_str() && !found.connected)
+        {
+            let text = format!("agent {agent} is not connected; nothing was restored or queued");
+            return Err(
+                Fault::new(ErrorKind::Unavailable, text).with_hint("start the agent, and repeat the command")
+            );
+        }
+        Ok(())
+    }
 }
 
 fn utf8_path(path: &OsStr) -> Result<String> {

@@ -11,7 +11,9 @@ use holdfast_driver_postgres::restore::{
 };
 use holdfast_net::trace::in_phase;
 use holdfast_proto::v1;
-use holdfast_restore::{Layout, Owners, RestoreOptions, RestoreReport, Snapshot, plan::IfExists, restore};
+use holdfast_restore::{
+    Layout, Owners, RestoreOptions, RestoreReport, Snapshot, files::Aside, plan::IfExists, restore,
+};
 use std::{
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
@@ -26,11 +28,21 @@ pub struct LocalRestore {
     /// The target directory, as an absolute path.
     pub target: PathBuf,
     pub resolved: Resolved,
+    pub aside: Aside,
     files: FileOptions,
     recovery: RecoveryOptions,
     recover_to: Option<RecoverTo>,
     /// If set, files that are not in the snapshot are deleted, except those that match these patterns.
     delete_except: Option<Vec<String>>,
+}
+
+/// Where the restores of this user save the files that they replace.
+pub fn local_aside() -> Aside {
+    let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
+    let state = configured
+        .filter(|dir| dir.is_absolute())
+        .unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".local/state"));
+    Aside::new(state.join("holdfast/replaced"))
 }
 
 /// What a restore did, or what a dry run would do.
@@ -89,6 +101,7 @@ impl LocalRestore {
         };
         Ok(Self {
             resolved,
+            aside: local_aside(),
             snapshot,
             backup,
             target,
@@ -113,6 +126,7 @@ impl LocalRestore {
             }),
             if_exists: IfExists::of(files.keep_newer, files.only_missing),
             overwrite: files.overwrite,
+            aside: Some(self.aside.clone()),
             no_space_check: self.recovery.no_space_check,
             in_place: files.in_place,
             delete: self.delete_except.is_some(),
@@ -166,7 +180,7 @@ impl LocalRestore {
         };
         let trial = (options.dry_run && self.recovery.start).then(|| StartTrial {
             request: request.clone(),
-            options: self.recovery.server_options.clone(),
+            options: self.server_options(),
             owners: options.owners,
             is_provided: Box::new(|_: &Path| false),
         });
@@ -205,13 +219,21 @@ impl LocalRestore {
     /// How to start the server on the restored cluster, if that was requested.
     pub fn server(&self) -> Option<Start> {
         let backup = self.backup.as_ref().filter(|_| self.recovery.start)?;
-        Some(Start {
+        let server = Start {
             dir: self.target.clone(),
             major: backup.manifest.version,
-            options: self.recovery.server_options.clone(),
+            options: self.server_options(),
             until: self.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until),
             network: Network::Shared,
             for_others: false,
-        })
+        };
+        let is_copy = !self.recovery.production && !self.recovery.standby;
+        Some(if is_copy { server.isolated() } else { server })
+    }
+
+    fn server_options(&self) -> Option<String> {
+        let published = self.recovery.publish.map(postgres::Published::options);
+        let all = published.into_iter().chain(self.recovery.server_options.clone());
+        all.reduce(|all, next| format!("{all} {next}"))
     }
 }

@@ -4,7 +4,7 @@ use crate::address::{Address, parse_at, parse_time};
 use clap::{Args, ValueEnum};
 use holdfast_core::{Name, Result, StreamPosition, fault::invalid};
 use holdfast_driver_postgres::restore::{
-    Lsn, NO_ARCHIVE, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
+    Lsn, NO_ARCHIVE, Published, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };
 use holdfast_restore::latest::Scope;
 use std::{ffi::OsString, path::PathBuf};
@@ -62,8 +62,8 @@ pub struct FileOptions {
     /// With --in-place: restore only missing files and keep all existing ones.
     #[arg(long, requires = "in_place")]
     pub only_missing: bool,
-    /// With --in-place: overwrite large files directly, without a temporary copy. This writes less, but after an
-    /// interruption those files are unusable until the restore is repeated.
+    /// With --in-place: do not save the files that are replaced or deleted, and overwrite large files directly. This needs
+    /// less space, but after an interruption those files are unusable until the restore is repeated.
     #[arg(long, requires = "in_place")]
     pub overwrite: bool,
     /// Show the plan without changing anything.
@@ -154,7 +154,7 @@ pub struct RecoveryOptions {
     /// period whose times are uncertain.
     #[arg(long, help_heading = "PostgreSQL")]
     pub accept_loss: bool,
-    /// Skip the free-space check, for example on a compressing file system.
+    /// Skip the free-space check, for example on a compressing file system, or to use the disk's reserve.
     #[arg(long)]
     pub no_space_check: bool,
     /// Stop just before the target time, transaction or position.
@@ -198,6 +198,10 @@ pub struct RecoveryOptions {
     /// background, and one short restart then leaves an ordinary data directory. Requires FUSE.
     #[arg(long, requires = "start", help_heading = "PostgreSQL")]
     pub instant: bool,
+    /// With --start: let a copy of PostgreSQL accept clients on this port of 127.0.0.1, or at IP:PORT. It still cannot
+    /// open connections.
+    #[arg(long, value_name = "PORT", requires = "start", conflicts_with_all = ["production", "standby"], help_heading = "PostgreSQL")]
+    pub publish: Option<Published>,
     /// With --start: options for the server, such as "-c port=5433" (PostgreSQL) or "--port 6380" (Redis).
     #[arg(long, value_name = "OPTIONS", requires = "start", allow_hyphen_values = true)]
     pub server_options: Option<String>,

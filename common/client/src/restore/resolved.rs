@@ -25,6 +25,9 @@ pub struct Resolved {
     /// Whether the restore changes or replaces data in an existing database.
     #[serde(skip)]
     pub changes_database: bool,
+    /// Whether it overwrites rows or keys, whose current values are not saved.
+    #[serde(skip)]
+    pub overwrites_rows: bool,
 }
 
 /// What is replayed after the snapshot.
@@ -55,6 +58,7 @@ impl Resolved {
                 time: Time(root.clear.finished_at),
             }),
             changes_database: false,
+            overwrites_rows: false,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The local caches of one source, and their size limits.
 
 use crate::engine::record_cache::{Keep, RecordCache};
+use holdfast_fs::{Disk, parent_dir};
 use holdfast_repo::{EntryKind, RootTree};
 use std::path::Path;
 
@@ -39,9 +40,18 @@ impl Caches {
         if !has_parent {
             let _ = std::fs::remove_file(&nodes);
         }
+        // A cache is rewritten when it is compacted, so each may grow by a quarter of the usable space.
+        let growth = Disk::at(parent_dir(path)).map_or(u64::MAX, Disk::usable) / 4;
+        let within = |file: &Path, max: u64| {
+            max.min(
+                file.metadata()
+                    .map_or(0, |found| found.len())
+                    .saturating_add(growth),
+            )
+        };
         Self {
-            nodes: RecordCache::open(&nodes, Keep::Used, NODE_CACHE_MAX),
-            signatures: RecordCache::open(&signatures, Keep::Newest, signatures_max),
+            nodes: RecordCache::open(&nodes, Keep::Used, within(&nodes, NODE_CACHE_MAX)),
+            signatures: RecordCache::open(&signatures, Keep::Newest, within(&signatures, signatures_max)),
         }
     }
 }

@@ -16,6 +16,8 @@ pub struct Outcome {
     /// File counts of mount points, and of directories that have lost their files. The controller uses them to track
     /// losses.
     pub file_counts: Vec<FileCount>,
+    /// How the backup has left an application stopped or unreachable. Each puts the source at risk.
+    pub disruptions: Vec<String>,
     /// The new trees.
     pub trees: Vec<RootTree>,
     /// The paths that could not be read. The list is capped; the count in the statistics is exact.
@@ -30,6 +32,8 @@ pub struct Outcome {
     pub changed: Vec<Vec<u8>>,
     /// The directories that a running database server appears to use. The list is capped.
     pub server_dirs: Vec<Vec<u8>>,
+    /// The recovery kits that were skipped. The list is capped.
+    pub kits: Vec<Vec<u8>>,
     /// The user IDs that occur in the trees.
     pub uids: BTreeSet<u32>,
     /// The group IDs that occur in the trees.

@@ -25,6 +25,7 @@ use crate::{
     settled_stat::{SettledStat, is_changed},
 };
 use holdfast_core::{Result, limits};
+use holdfast_net::kit::RecoveryKit;
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
 use holdfast_restore::sqlite;
 use parking_lot::Mutex;
@@ -222,6 +223,14 @@ fn read_one(
         {
             arena.truncate(attempt.bytes.start);
             section.requeue_file(shared, index);
+            None
+        }
+        // Whoever can restore this host's files must not obtain the key to every other host's.
+        Ok(Some(attempt)) if RecoveryKit::is_in(&arena[attempt.bytes.clone()]) => {
+            arena.truncate(attempt.bytes.start);
+            add(&shared.stats.skipped, 1);
+            shared.live.kits.add(directory.full_path(shared, &path));
+            section.fill(index, None);
             None
         }
         Ok(Some(attempt)) => {

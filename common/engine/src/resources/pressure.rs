@@ -1,5 +1,6 @@
 //! Decides whether the host is too busy for an automatic test restore.
 
+use super::activity::Activity;
 use crate::config::{Config, TestRestores};
 use holdfast_core::{Clock as _, SystemClock};
 use std::{
@@ -114,13 +115,19 @@ impl Gate {
 fn is_above(limit: Option<u8>) -> bool {
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
     let read = |name: &str| fs::read_to_string(format!("/proc/{name}")).unwrap_or_default();
-    limit < 100 && pressure(read) >= f64::from(limit)
+    limit < 100 && pressure(read, Activity::recent(read)) >= f64::from(limit)
 }
 
 /// The recent share of time, in percent, in which tasks waited for the most contended resource. `read` returns a file
 /// below `/proc`.
-fn pressure(read: impl Fn(&str) -> String) -> f64 {
-    let files = ["pressure/cpu", "pressure/io", "pressure/memory"].map(&read);
+fn pressure(read: impl Fn(&str) -> String, activity: Activity) -> f64 {
+    let resources = [
+        ("cpu", activity.is_cpu_busy),
+        ("io", activity.is_disk_busy),
+        ("memory", true),
+    ];
+    let in_use = resources.into_iter().filter(|(_, is_busy)| *is_busy);
+    let files = Vec::from_iter(in_use.map(|(name, _)| read(&format!("pressure/{name}"))));
     let lines = files.iter().flat_map(|text| text.lines());
     let fields = lines
         .filter_map(|line| line.strip_prefix("some "))
@@ -175,8 +182,13 @@ mod tests {
             "pressure/io" => "some avg10=7.50 avg60=9.00 avg300=0.00 total=9\nfull avg10=1.00\n".into(),
             _ => without_stalls(name),
         };
-        assert_eq!(pressure(with_stalls), 7.5);
-        assert_eq!(pressure(without_stalls), 25.0);
-        assert_eq!(pressure(|_| String::new()), 0.0);
+        let idle_disk = Activity {
+            is_disk_busy: false,
+            ..Activity::BUSY
+        };
+        assert_eq!(pressure(with_stalls, idle_disk), 3.0);
+        assert_eq!(pressure(with_stalls, Activity::BUSY), 7.5);
+        assert_eq!(pressure(without_stalls, Activity::BUSY), 25.0);
+        assert_eq!(pressure(|_| String::new(), Activity::BUSY), 0.0);
     }
 }

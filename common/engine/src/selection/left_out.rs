@@ -2,6 +2,7 @@
 //! for known mount points, without accessing the mounted file system.
 
 use super::{Selection, mounts::is_pseudo};
+use holdfast_fs::OWN_DIR_MARKER;
 use holdfast_repo::LeftOut;
 use rustix::fs::{Access, AtFlags, Mode, OFlags, Stat, StatxAttributes, StatxFlags, accessat, openat, statx};
 use std::{os::fd::OwnedFd, path::PathBuf};
@@ -53,12 +54,20 @@ fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
 /// The inode number of the top directory of every Btrfs subvolume (`BTRFS_FIRST_FREE_OBJECTID`).
 const SUBVOLUME_INODE: u64 = 256;
 
-/// Whether a directory is a Holdfast store, whose packs would otherwise be backed up into that same store, or a
-/// volume that the container image has marked because it has the keys to all vaults.
+/// Whether a directory is a Holdfast store, whose packs would otherwise be backed up into that same store, or has the
+/// keys of an administrator or a user.
 fn holds_own_data(parent: &OwnedFd, name: &[u8]) -> bool {
     let contains = |file: &[u8]| {
         let path = [name, file].concat();
         accessat(parent, path, Access::EXISTS, AtFlags::empty()).is_ok()
     };
-    (contains(b"/holdfast-store.toml") && contains(b"/packs")) || contains(b"/.holdfast-keys")
+    (contains(b"/holdfast-store.toml") && contains(b"/packs")) || holds_keys(parent, name)
+}
+
+pub(super) fn holds_keys(parent: &OwnedFd, name: &[u8]) -> bool {
+    let contains = |file: &str| {
+        let path = [name, b"/", file.as_bytes()].concat();
+        accessat(parent, path, Access::EXISTS, AtFlags::empty()).is_ok()
+    };
+    contains(OWN_DIR_MARKER) || (contains("context.toml") && contains("keyring"))
 }

@@ -5,21 +5,22 @@
 //! applies the copied log or journal to the copied database, as it would after that crash.
 //!
 //! The first attempt takes no lock and changes nothing in the database's directory. If a writer invalidates it, the
-//! next attempt runs inside a read transaction.
+//! next attempt runs inside a read transaction in WAL mode, and otherwise waits for a pause between commits.
 
 use super::{
     Failure,
+    rollback::Database,
     watchdog::{Limit, Watchdog},
 };
 use crate::settled_stat::{SettledStat, is_changed};
 use holdfast_core::format_size;
-use holdfast_fs::{open_file, parent_dir, place_of};
+use holdfast_fs::{Disk, open_file, parent_dir, place_of};
 use holdfast_restore::sqlite::{
     JOURNAL, JOURNAL_MAGIC, SHM, WAL, has_pending, is_in_wal_mode, is_locked_against, pending, stat_file,
 };
 use rusqlite::{Connection, OpenFlags};
 use rustix::{
-    fs::{FlockOperation, Stat, fcntl_lock, fstat, statvfs},
+    fs::{FlockOperation, Stat, fcntl_lock},
     process::FlockType,
 };
 use std::{
@@ -34,27 +35,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long writers may be blocked, which happens only with a rollback journal. It is well below the busy timeout of 3
-/// to 5 s that most SQLite bindings set.
-const WRITERS_BLOCKED_MAX: Limit = Limit {
-    duration: Duration::from_secs(1),
-    explanation: "the limit for blocking writers; switch it to WAL mode, or read from a file system snapshot",
-};
 /// How long checkpoints may be held back in WAL mode. The log grows meanwhile.
 const CHECKPOINTS_BLOCKED_MAX: Limit = Limit {
     duration: Duration::from_secs(600),
     explanation: "the limit for delaying checkpoints; read from a file system snapshot",
 };
-/// The number of attempts without a lock. Each is followed by an attempt with one.
+/// The number of plain copies. Each is followed by an attempt that allows for a writer.
 const ROUNDS: usize = 3;
+/// How long one round waits for a pause between commits.
+const PAUSE_WAIT: Duration = Duration::from_secs(10);
 /// How long one round waits for a read transaction to start.
 const LOCK_WAIT: Duration = Duration::from_secs(3);
 /// The pause between attempts to start one. It is short, because a busy writer leaves only short gaps.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The number of attempts inside one read transaction in WAL mode. The log can still be restarted once.
 const WAL_ATTEMPTS: usize = 3;
-/// The free space that a copy leaves for the agent's other state.
-const SPARE_BYTES: u64 = 64 << 20;
 /// The length of a log's header. It contains salts that change whenever the log is restarted.
 pub(super) const WAL_HEADER_LEN: usize = 32;
 
@@ -81,14 +76,14 @@ pub(super) fn run(
     };
     source.check_space()?;
     for _ in 0..ROUNDS {
-        if source.copy_files()? || source.copy_with_lock(watchdog)? {
+        if source.copy_files()? || source.copy_busy(watchdog)? {
             return recover(copy_path);
         }
     }
     Err(Failure::Incomplete(
-        "it kept changing, and its application admitted no reader; stop the application with a hook, or read from a \
-         file system snapshot"
-            .into(),
+        "it kept changing for longer than a copy takes; switch it to WAL mode, stop the application with a hook, or read \
+         from a file system snapshot"
+.into(),
     ))
 }
 
@@ -118,14 +113,13 @@ impl Source<'_> {
         let sizes = sides.iter().flatten().map(|stat| stat.st_size as u64);
         let needed = sizes.fold(self.file.metadata()?.len(), u64::saturating_add);
         let work_dir = parent_dir(self.copy_path);
-        let space = statvfs(work_dir)?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
-        if needed.saturating_add(SPARE_BYTES) <= free {
+        let disk = Disk::at(work_dir)?;
+        if needed <= disk.usable() {
             return Ok(());
         }
         Err(Failure::Incomplete(format!(
             "the temporary copy needs {} of free space in {}",
-            format_size(needed.saturating_add(SPARE_BYTES)),
+            format_size(needed.saturating_add(disk.work_reserve())),
             parent_dir(work_dir).display()
         )))
     }
@@ -163,34 +157,28 @@ impl Source<'_> {
         Ok(is_self_contained && is_unchanged(&before, self.name))
     }
 
-    /// Waits for a lock and copies the database. Returns whether that succeeded.
-    fn copy_with_lock(&self, watchdog: &Watchdog) -> Result<bool, Failure> {
-        let path = place_of(self.dir)?.join(OsStr::from_bytes(self.name));
+    /// Copies a database that is being written. Returns whether that succeeded.
+    fn copy_busy(&self, watchdog: &Watchdog) -> Result<bool, Failure> {
         self.remove_copied_side_files();
+        if !is_in_wal_mode(&self.file) {
+            let database = Database {
+                dir: self.dir,
+                name: self.name,
+                file: &self.file,
+            };
+            let copy = File::options().read(true).write(true).open(self.copy_path)?;
+            return Ok(database.converge(&copy, PAUSE_WAIT)?);
+        }
+        let path = place_of(self.dir)?.join(OsStr::from_bytes(self.name));
         let started = Instant::now();
         while started.elapsed() < LOCK_WAIT {
-            let copied = match is_in_wal_mode(&self.file) {
-                true => watchdog.within(CHECKPOINTS_BLOCKED_MAX, || self.copy_in_wal_mode(&path))?,
-                false => watchdog.within(WRITERS_BLOCKED_MAX, || self.copy_in_rollback_mode(&path))?,
-            };
+            let copied = watchdog.within(CHECKPOINTS_BLOCKED_MAX, || self.copy_in_wal_mode(&path))?;
             if let Some(is_consistent) = copied {
                 return Ok(is_consistent);
             }
             std::thread::park_timeout(LOCK_POLL_INTERVAL);
         }
         Ok(false)
-    }
-
-    /// Returns `None` if the database is locked.
-    fn copy_in_rollback_mode(&self, path: &Path) -> io::Result<Option<bool>> {
-        let Some(_reader) = begin_read(path) else {
-            return Ok(None);
-        };
-        let before = fstat(&self.file)?;
-        copy_file(&self.file, self.copy_path)?;
-        // The comparison detects writers that ignore the lock, as on some network file systems.
-        let has_log = pending(self.dir, self.name, WAL).is_some();
-        Ok(Some(!has_log && self.is_unchanged(&before, self.name)))
     }
 
     /// Returns `None` if the database is locked.

@@ -30,7 +30,7 @@ pub(super) fn read(dir: &Path, agent: &Name) -> SharedKeys {
     entries.collect()
 }
 
-/// The file in which the agent saves the password of a source's members, once it has the keys to derive it.
+/// The file in which the agent saves the password of a source's members. It changes with the source's keys.
 pub fn member_password_file(state_dir: &Path, source: &SourceRef) -> PathBuf {
     Layout(state_dir)
         .identity()
@@ -55,9 +55,11 @@ impl State {
         RootClear::decode(root).map_or_else(|_| Arc::clone(&self.keys), |root| self.keys_for(&root.source))
     }
 
-    /// The password that all members of a source use for its database.
-    pub fn member_password(&self, source: &SourceRef) -> Zeroizing<String> {
-        hex::encode(&self.keys_for(source).login_secret(&source.to_string())[..]).into()
+    /// The passwords that the members of a source have used for its database, beginning with the current one.
+    pub fn member_passwords(&self, source: &SourceRef) -> impl Iterator<Item = Zeroizing<String>> + use<> {
+        let (keys, source) = (self.keys_for(source), source.to_string());
+        let epochs = (1..=keys.current_epoch()).rev();
+        epochs.filter_map(move |epoch| Some(hex::encode(&keys.login_secret(&source, epoch).ok()?[..]).into()))
     }
 
     /// The key epoch in use for each source in another vault.

@@ -6,6 +6,7 @@
 use super::scratch::Scratch;
 use crate::resources::cgroup::Groups;
 use holdfast_core::{ErrorKind, Fault, Result, fault};
+use holdfast_fs::Disk;
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
 use std::{
@@ -23,12 +24,10 @@ const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
 const AUTOMATIC_HOURS_MAX: u64 = 12;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Upper bound of the disk space that a requested test or a drill must leave free.
-const SPACE_RESERVE_MAX: u64 = 1 << 30;
 /// Upper bound of the memory that any test or drill must leave available.
 const MEMORY_RESERVE_MAX: u64 = 1 << 30;
 
-/// The host's free disk space and available memory, in bytes.
+/// The host's usable disk space and available memory, in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Headroom {
     space: u64,
@@ -45,14 +44,10 @@ impl Headroom {
     }
 
     /// Returns the part of this initial headroom that must remain free. An automatic test must leave half of the disk
-    /// space, and a requested test or a drill a tenth. All must leave a third of the memory.
+    /// space, and no test may use the disk's reserve. All must leave a third of the memory.
     fn reserve(self, is_automatic: bool) -> Self {
         Self {
-            space: if is_automatic {
-                self.space / 2
-            } else {
-                (self.space / 10).min(SPACE_RESERVE_MAX)
-            },
+            space: if is_automatic { self.space / 2 } else { 0 }.max(1),
             memory: (self.memory / 3).min(MEMORY_RESERVE_MAX),
         }
     }
@@ -60,7 +55,7 @@ impl Headroom {
     /// Returns an error if this headroom has fallen below `reserve`.
     fn shortfall(self, reserve: Self) -> Option<Fault> {
         let (amount, resource) = if self.space < reserve.space {
-            (self.space, "of disk space in `scratch`")
+            (self.space, "of disk space above the reserve in `scratch`")
         } else if self.memory < reserve.memory {
             (self.memory, "of memory")
         } else {
@@ -120,8 +115,8 @@ async fn cancel_on<T>(
 }
 
 fn free_space(scratch: &Scratch) -> Result<u64> {
-    let stat = rustix::fs::statvfs(scratch.fd_path()).map_err(fault::io_at("inspect", scratch.path()))?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    let disk = Disk::at(scratch.fd_path().as_ref()).map_err(fault::io_at("inspect", scratch.path()))?;
+    Ok(disk.usable())
 }
 
 /// Fails with `NoSpace` unless the test may write `need` bytes.
@@ -153,7 +148,7 @@ fn space_shortfall(need: u64, free: u64, is_automatic: bool) -> Option<String> {
     } else {
         (need > free).then(|| {
             format!(
-                "only {free_mib} MiB are free; nothing was written. Free space there, set `scratch` in agent.toml to \
+                "only {free_mib} MiB are free above the reserve; nothing was written. Free space there, set `scratch` in agent.toml to \
                  another directory, or choose another agent with --agent"
             )
         })
@@ -220,7 +215,7 @@ mod tests {
         for (left, is_automatic, expected) in [
             (mib(499, 900), true, Some("499 MiB of disk space")),
             (mib(499, 900), false, None),
-            (mib(99, 900), false, Some("99 MiB of disk space")),
+            (mib(0, 900), false, Some("0 MiB of disk space")),
             (mib(1000, 299), false, Some("299 MiB of memory")),
         ] {
             let (reserve, cancel) = (mib(1000, 900).reserve(is_automatic), AtomicBool::new(false));

@@ -185,6 +185,16 @@ impl RecoveryKit {
         durable::create(path, self.to_text().as_bytes(), durable::PRIVATE_FILE)
     }
 
+    /// Whether a file contains the secret key of a kit, even among other text.
+    pub fn is_in(content: &[u8]) -> bool {
+        if content.len() > KIT_MAX || memchr::memmem::find(content, b"holdfast-recovery-kit").is_none() {
+            return false;
+        }
+        let text = String::from_utf8_lossy(content);
+        text.split_whitespace()
+            .any(|word| word.parse::<SealingKey>().is_ok())
+    }
+
     /// Reads a kit from a file.
     pub fn load(path: &Path) -> Result<Self> {
         Self::from_text(&durable::read_text(path, KIT_MAX)?).map_err(|error| match error {

@@ -566,13 +566,16 @@ impl<'c> Cleaner<'c> {
 
     /// Deletes one entry. Returns whether it is gone or, in a preview, would be.
     fn unlink(&mut self, dir: BorrowedFd<'_>, name: &[u8], path: &PathLink, is_dir: bool) -> bool {
-        if self.target.is_some() {
+        if let Some(target) = self.target {
             let flags = if is_dir {
                 AtFlags::REMOVEDIR
             } else {
                 AtFlags::empty()
             };
-            match fs::unlinkat(dir, name, flags) {
+            match target
+                .save(dir, || path.path())
+                .and_then(|()| fs::unlinkat(dir, name, flags))
+            {
                 Ok(()) => {}
                 Err(Errno::NOENT) => return true,
                 Err(errno) => {

@@ -166,7 +166,11 @@ impl Dir {
 
     /// Removes the stale side files of `name`, if it is a SQLite database. A failure is reported as a problem.
     pub(super) fn remove_side_files(&self, name: &[u8]) {
-        if let Err(errno) = self.target.side_files.remove_stale(self.fd(), name) {
+        if let Err(errno) = self
+            .target
+            .side_files
+            .remove_stale(self.fd(), name, |side| self.save(side))
+        {
             let reason = format!("delete its -wal, -shm and -journal files, which would corrupt it: {errno}");
             self.report_attribute_problem(name, Some(reason));
         }
@@ -283,6 +287,7 @@ impl Dir {
             return fs::unlinkat(self.fd(), name, AtFlags::empty());
         }
         self.check_unchanged(name)?;
+        self.save(name)?;
         let text = String::from_utf8_lossy(name);
         let text = &text[..text.floor_char_boundary(DISPLACED_NAME_MAX)];
         let displaced_name = [text.as_bytes(), b".before", &self.target.temporary_name()].concat();
@@ -297,6 +302,10 @@ impl Dir {
             );
         }
         Ok(())
+    }
+
+    fn save(&self, name: &[u8]) -> rustix::io::Result<()> {
+        self.target.save(self.fd(), || self.relative_path_of(name))
     }
 
     /// Fails if the existing entry must be kept. Called just before it is replaced, because fetching data and
@@ -361,6 +370,9 @@ impl Dir {
         };
         let target = &self.target;
         self.check_unchanged(name)?;
+        if !self.is_new && target.rules.if_exists != IfExists::Keep {
+            self.save(name)?;
+        }
         let rename = || {
             if target.reuses_existing && target.rules.if_exists == IfExists::Keep {
                 // Another process may have created the name since the check. Some file systems lack this flag.

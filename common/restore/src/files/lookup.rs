@@ -14,12 +14,13 @@ use std::os::fd::BorrowedFd;
 
 /// Sets of names that identify a directory as Holdfast's own: a store, an agent's state, a controller's data and
 /// identity, and an administrator's keys.
-const HOLDFAST_DIR_MARKERS: [&[&str]; 5] = [
+const HOLDFAST_DIR_MARKERS: [&[&str]; 6] = [
+    &[holdfast_fs::OWN_DIR_MARKER],
     &[holdfast_store::MARKER],
     &["identity/agent.json"],
     &["raft", "catalog", "lock"],
     &["issuing-ca.pem", "controller.pem", "cluster.toml"],
-    &["sealing-key.txt", "context.toml"],
+    &["keyring", "context.toml"],
 ];
 
 /// The status of an entry, without following a symlink or triggering an automount. `None` only if it certainly does not

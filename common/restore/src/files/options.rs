@@ -47,8 +47,10 @@ pub struct RestoreOptions {
     /// How to treat existing files.
     pub if_exists: IfExists,
     /// Overwrites files larger than [`crate::bounds::REWRITE_MIN`] in place, even if there is space for a temporary
-    /// copy.
+    /// copy. Nothing is saved then.
     pub overwrite: bool,
+    /// Where the entries that are replaced or deleted are saved.
+    pub aside: Option<super::Aside>,
     /// Starts even if the target appears to lack free space.
     pub no_space_check: bool,
     /// Receives the restore plan and may decline it.
@@ -85,6 +87,11 @@ impl RestoreOptions {
             delete: self.delete,
             by_pattern: self.paths.iter().any(|path| crate::pattern::is_pattern(path)),
         }
+    }
+
+    pub(super) fn aside(&self) -> Option<&super::Aside> {
+        let saves = self.in_place && !self.overwrite && !self.is_database_cluster();
+        self.aside.as_ref().filter(|_| saves)
     }
 
     pub(super) fn is_database_cluster(&self) -> bool {

@@ -150,13 +150,20 @@ impl SideFiles {
 
     /// Removes the stale side files of the database `name`. Call this when the database is complete: until then, the
     /// previous database still needs them. Later calls do nothing.
-    pub(super) fn remove_stale(&self, dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<()> {
+    pub(super) fn remove_stale(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &[u8],
+        save: impl Fn(&[u8]) -> rustix::io::Result<()>,
+    ) -> rustix::io::Result<()> {
         let suffixes = self.with(dir, name, |decision| match decision {
             Decision::Restore { stale, .. } => std::mem::take(stale),
             Decision::Keep | Decision::Open => Vec::new(),
         });
         for suffix in suffixes {
-            match fs::unlinkat(dir, [name, suffix].concat(), AtFlags::empty()) {
+            let side_name = [name, suffix].concat();
+            save(&side_name)?;
+            match fs::unlinkat(dir, side_name, AtFlags::empty()) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(errno) => return Err(errno),
             }

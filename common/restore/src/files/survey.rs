@@ -113,10 +113,13 @@ pub(super) fn survey(
     let Surveyor {
         mut result,
         problems,
-        spaces,
+        mut spaces,
         ..
     } = surveyor;
-    result.plan.overwritten = result.large.choose_overwrites(&spaces, options.overwrite);
+    options.aside().inspect(|aside| aside.account(&mut spaces));
+    if options.overwrite {
+        result.plan.overwritten = result.large.overwrite_all();
+    }
     result.side_files.finish_plan(&mut result.plan);
     result.plan.room = spaces.into_values().filter(|space| space.written > 0).collect();
     result.report.problems = problems.take();

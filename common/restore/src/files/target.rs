@@ -3,6 +3,7 @@
 //! A [`Destination`] is the directory as the caller specifies it. A [`Target`] is that directory during the restore.
 
 use super::{
+    aside::Saver,
     content::large::LargeFiles,
     leftovers::PREFIX,
     lookup::StartTime,
@@ -190,6 +191,7 @@ pub(super) struct Target {
     /// The SQLite databases whose side files need attention, as the restore plan determined.
     pub(super) side_files: SideFiles,
     pub(super) deferred: Deferred,
+    saver: Option<Saver>,
     /// Whether entries may replace existing ones, and are therefore created under a temporary name.
     pub(super) may_replace: bool,
     /// Whether the target may contain files, including leftovers of an earlier restore.
@@ -256,7 +258,15 @@ impl Target {
             .st_dev;
         let has_default_acl = fs::fgetxattr(&root, "system.posix_acl_default", &mut [0_u8; 0]).is_ok();
         let sync_handle = root.try_clone().map_err(|e| failed("open the target", e))?;
+        let saver = match options.aside() {
+            Some(aside) => {
+                let handle = root.try_clone().map_err(|e| failed("open the target", e))?;
+                Some(Saver::new(aside.clone(), handle, &destination.path))
+            }
+            None => None,
+        };
         Ok(Arc::new(Self {
+            saver,
             root,
             display_path,
             is_database_cluster: options.is_database_cluster(),
@@ -287,6 +297,17 @@ impl Target {
             file_systems: Mutex::new(vec![(device, sync_handle)]),
             is_disposable: destination.is_disposable,
         }))
+    }
+
+    /// Saves an entry of `dir` that is about to be replaced or deleted.
+    pub(super) fn save(
+        &self,
+        dir: BorrowedFd<'_>,
+        relative_path: impl FnOnce() -> Vec<u8>,
+    ) -> rustix::io::Result<()> {
+        self.saver
+            .as_ref()
+            .map_or(Ok(()), |saver| saver.save(dir, &relative_path()))
     }
 
     pub(super) fn root(&self) -> BorrowedFd<'_> {

@@ -21,6 +21,9 @@ pub struct DiskSpace {
     /// The free space. It is omitted from the output of a plan that fits, because it changes constantly.
     #[serde(skip)]
     pub free: u64,
+    /// The part of the free space that is left to other programs.
+    #[serde(skip)]
+    pub reserve: u64,
     /// The size of the files that are written.
     pub written: u64,
     /// The size of the files that they replace.
@@ -37,7 +40,7 @@ impl DiskSpace {
 
     /// Whether the result fits.
     pub fn is_enough(&self) -> bool {
-        self.growth() <= self.free
+        self.growth() <= self.free.saturating_sub(self.reserve)
     }
 
     /// Whether space is so low that files should be replaced one at a time.
@@ -57,8 +60,9 @@ impl fmt::Display for DiskSpace {
         let (needed, free) = (format_size(self.growth()), format_size(self.free));
         write!(
             f,
-            "the file system of {} needs {needed} and has {free} free",
-            self.at
+            "the file system of {} needs {needed} and has {free} free, of which {} are reserved for other programs",
+            self.at,
+            format_size(self.reserve)
         )
     }
 }

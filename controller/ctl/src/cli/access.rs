@@ -92,6 +92,9 @@ fn lifetime_ms(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RenewArgs {
+    /// Replace the keys that `key lock` has encrypted, because the passphrase is lost. Lock them again afterwards.
+    #[arg(long)]
+    pub(crate) forget_passphrase: bool,
     /// Recovery kit file.
     #[arg(long)]
     pub(crate) kit: PathBuf,

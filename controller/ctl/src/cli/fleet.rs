@@ -20,6 +20,8 @@ pub(crate) enum AgentCommand {
     #[command(after_help = examples::AGENT_ADD_MEMBER)]
     AddMember(MembersArgs),
     /// Remove a member from a PostgreSQL source, or decline its request to join.
+    ///
+    /// If the host has received the keys of the source's vault, they are rotated, which also changes the database password.
     RemoveMember(MemberArgs),
     /// Make a source follow a server that was promoted while the former primary was running.
     ///

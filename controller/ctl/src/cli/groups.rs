@@ -12,7 +12,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Restore commands",
         &[
-            "restore", "events", "undo", "instant", "mount", "ls", "find", "cat", "diff", "logs",
+            "restore", "events", "undo", "instant", "promote", "mount", "ls", "find", "cat", "diff", "logs",
         ],
     ),
     (

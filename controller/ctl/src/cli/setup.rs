@@ -30,9 +30,12 @@ pub(crate) struct SetupArgs {
     pub(crate) primary: PrimaryStoreArgs,
 }
 
-/// The choice of a bucket as the primary store.
+/// The location of the primary store.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct PrimaryStoreArgs {
+    /// Keep the backups in this new or empty directory, preferably on a disk of their own.
+    #[arg(long, value_name = "DIR", conflicts_with = "store")]
+    pub(crate) store_dir: Option<PathBuf>,
     /// Keep the backups in a bucket instead of a directory: s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
     #[arg(long, value_name = "URL", requires = "credentials")]
     pub(crate) store: Option<String>,

@@ -3,7 +3,10 @@
 mod recovery;
 
 use super::{
-    access::certificates::{self, Certificate},
+    access::{
+        certificates::{self, Certificate},
+        custody,
+    },
     get, status,
 };
 use crate::{
@@ -155,6 +158,9 @@ fn check_local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
         "context",
         format!("cluster {} in {}", context.cluster_name, context.dir.display()),
     );
+    if custody::is_unconfirmed(&context) {
+        checks.fail("recovery kit", custody::UNCONFIRMED, custody::CONFIRM);
+    }
     match certificates::of_context(&context, SystemClock.wall()) {
         Ok(local) => checks.certificates(&local),
         Err(error) => checks.fail("certificate", error.to_string(), "holdfastctl admin renew --help"),

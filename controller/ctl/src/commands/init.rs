@@ -3,14 +3,17 @@
 mod bucket;
 mod layout;
 mod service;
+mod store_dir;
 
 pub(super) use layout::{Layout, SERVICE_CONFIG_DIR, SERVICE_USER, service_account};
 pub(super) use service::is_visible;
+pub(super) use store_dir::allow_writes;
 
 use crate::{
     cli::{InitArgs, PrimaryStoreArgs},
     context::Context,
 };
+use holdfast_client::context::{KitRecord, Secrets};
 use holdfast_core::{
     ClusterId, ErrorKind, Fault, Name, Result,
     fault::{self, invalid},
@@ -81,8 +84,11 @@ pub(super) struct CreatedCluster {
 pub(super) async fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedCluster> {
     super::access::admin::check_name(&args.admin)?;
     let address = with_port(&args.address)?;
-    let layout = Layout::of(&args.controller_dir)?;
+    let mut layout = Layout::of(&args.controller_dir)?;
     refuse_existing_keys(&config_dir, &layout, &args.recovery_kit)?;
+    if let Some(dir) = &args.primary.store_dir {
+        store_dir::prepare(&mut layout, dir)?;
+    }
     let GeneratedKeys {
         kit,
         controller,
@@ -98,6 +104,10 @@ pub(super) async fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Creat
     // Remove the kit after a failure, because an existing kit would block the next attempt.
     let wrote_config = saved.inspect_err(|_| {
         let _ = fs::remove_file(&args.recovery_kit);
+    })?;
+    context.save_kit_record(&KitRecord {
+        original: std::path::absolute(&args.recovery_kit).ok(),
+        is_confirmed: false,
     })?;
     let has_user = !layout.is_for_service() || layout.chown_to_service()?;
     Ok(CreatedCluster {
@@ -167,8 +177,11 @@ fn generate_keys(args: &InitArgs, config_dir: PathBuf, address: String) -> Resul
         admin_public_keys: kit.admin_keys.clone(),
         tls: super::access::admin::issue(&kit, args.admin.clone(), 1)?,
         root: kit.root.certificate().clone(),
-        signing,
-        sealing: SealingKey::generate(),
+        secrets: Secrets {
+            signing,
+            sealing: SealingKey::generate(),
+        }
+        .into(),
     };
     Ok(GeneratedKeys {
         controller: controller_identity(&kit, &args.controller, 1)?,
@@ -341,8 +354,8 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
         "Created cluster {} ({}).\n\
          \n\
          Recovery kit:        {}\n\
-         \x20                    It decrypts every backup. Print it, store it offline in two places,\n\
-         \x20                    and delete it from this host.\n\
+         \x20                    It decrypts every backup. Store it offline in two places, and prove\n\
+         \x20                    that with `holdfastctl key confirm-kit`.\n\
          Admin context:       {}\n\
          Controller files:    {}, {}\n\
          {bucket_text}\

@@ -32,7 +32,7 @@ use holdfast_client::restore::{
     select_replay, with_spool_hint,
 };
 use holdfast_core::{Code, Result, message};
-use holdfast_driver_postgres::restore::RecoverTo;
+use holdfast_driver_postgres::restore::{RecoverTo, connect_command};
 use holdfast_net::trace::in_phase;
 use holdfast_restore::{RestoreOptions, Snapshot};
 use report::{Removals, finish};
@@ -193,6 +193,9 @@ pub(super) async fn restore_locally(
         }
     };
     ticker.stop().await;
+    for note in restore.aside.notes() {
+        message!("note: {note}");
+    }
     let outcome = outcome?;
     for note in &outcome.notes {
         message!("{}", postgres::note_text(note));
@@ -208,8 +211,12 @@ pub(super) async fn restore_locally(
                 instant::launch(&start.dir, backups).await?;
                 instant::explain(&start.dir, postgres_cluster.deferred_bytes.unwrap_or(0));
             }
+            let dir = start.dir.clone();
             let starting = start_server(postgres_cluster, start, outcome.starting, Arc::default());
             in_phase("recover", &restore.snapshot.root().clear.source, starting).await?;
+            if let Some(command) = connect_command(&dir) {
+                message!("connect as its owner with: {command}");
+            }
         }
     }
     finish(

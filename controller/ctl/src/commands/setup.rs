@@ -4,7 +4,11 @@
 
 mod listen;
 
-use super::{access::token, cluster::address, get, init, status};
+use super::{
+    access::{custody, token},
+    cluster::address,
+    get, init, status,
+};
 use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
@@ -76,7 +80,11 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
         .into_iter()
         .find(|store| store.is_bucket)
         .map(|store| store.location);
-    if args.primary.store.is_some() && args.primary.store != bucket {
+    let store_dir = init::Layout::of(controller_dir)?.store()?;
+    let is_other_dir = |dir: &PathBuf| dir.canonicalize().ok() != store_dir.canonicalize().ok();
+    if (args.primary.store.is_some() && args.primary.store != bucket)
+        || args.primary.store_dir.as_ref().is_some_and(is_other_dir)
+    {
         return Err(conflict("the existing cluster has another primary store")
             .with_hint("to move it, see holdfastctl store migrate --help"));
     }
@@ -100,14 +108,11 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     if let Some(agent) = &agent {
         wait_connected(&cluster, agent).await?;
     }
-    let store = match bucket {
-        Some(location) => location,
-        None => init::Layout::of(controller_dir)?.store()?.display().to_string(),
-    };
+    let store = bucket.unwrap_or_else(|| store_dir.display().to_string());
     message!(
         "The controller and the agent are running. Backups are stored in {store}.\n{}\n\n{}\n\n{}",
         describe_access(&cluster.addresses.in_order()),
-        describe_keys(&config_dir, args.recovery_kit.as_deref()),
+        describe_keys(&cluster.context),
         status::next_steps::lines(&status::fetch(&cluster).await?.next_steps).trim_end()
     );
     Ok(())
@@ -129,6 +134,7 @@ async fn create_cluster(config_dir: &Path, controller_dir: &Path, args: &SetupAr
         primary: args.primary.clone(),
     };
     init::create(config_dir.into(), &init).await?;
+    systemctl(&["daemon-reload"])?;
     message!(
         "Created cluster {}. The recovery kit is {}.",
         args.name,
@@ -215,23 +221,27 @@ fn describe_access(addresses: &[String]) -> String {
     }
 }
 
-/// Lists the keys that remain on this host, and how to remove each.
-fn describe_keys(context: &Path, kit: Option<&Path>) -> String {
-    let kit = match kit {
-        Some(kit) => kit.exists().then(|| kit.display().to_string()),
-        None => Some("The recovery kit, unless you have moved it".into()),
-    };
-    let kit = kit.map(|kit| {
-        format!("  {kit}\n    Decrypts every backup. Store it offline in two places, then delete it here.\n")
-    });
+/// Lists the steps that remove the keys to all backups from this host.
+fn describe_keys(context: &Context) -> String {
+    if context.is_locked() {
+        return "The keys on this host are locked.".into();
+    }
+    let kit =
+        custody::remaining_kit(context).map_or("the recovery kit".into(), |kit| kit.display().to_string());
+    let mut steps = vec!["Remove the keys from this host: holdfastctl key lock".to_owned()];
+    if custody::is_unconfirmed(context) {
+        let first = [
+            format!("Store {kit} offline in two places, such as a password manager and a printout."),
+            "Paste one of those copies into: holdfastctl key confirm-kit -".into(),
+        ];
+        steps.splice(0..0, first);
+    }
+    let lines = (1..)
+        .zip(steps)
+        .map(|(number, step): (u8, _)| format!("\n  {number}. {step}"));
     format!(
-        "Keys on this host:\n{}  {}\n    \
-         Decrypts every backup and administers the cluster. Once other hosts can connect, copy it to\n    \
-         ~/.config/holdfast on a workstation, run `holdfastctl status` there, then delete it here.\n  \
-         /var/lib/holdfast-agent\n    \
-         Decrypts only this host's backups. The agent needs it.",
-        kit.unwrap_or_default(),
-        context.display()
+        "This host has the keys to all backups.{}",
+        String::from_iter(lines)
     )
 }
 

@@ -9,7 +9,10 @@ mod recovery_times;
 mod standbys;
 mod summary;
 
-use super::access::certificates::{self, Certificate};
+use super::access::{
+    certificates::{self, Certificate},
+    custody,
+};
 use crate::{
     cluster::{Cluster, Control},
     output::{self, Format, bytes},
@@ -241,6 +244,10 @@ pub(crate) async fn fetch_with_certificates(cluster: &Cluster) -> Result<Status>
         .collect();
     let restores = super::instant::unfinished(&cluster.context.dir).await;
     alerts.extend(restores.iter().map(Alert::of_instant_restore));
+    if custody::is_unconfirmed(&cluster.context) {
+        // An empty cluster has nothing to lose.
+        alerts.extend((status.sources > 0).then(Alert::of_unconfirmed_kit));
+    }
     for alert in alerts {
         status.add_alert(alert);
     }

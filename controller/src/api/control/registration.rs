@@ -158,8 +158,9 @@ impl Control {
             .map(|snapshot| view.job(snapshot.job))
             .transpose()?;
         let outcome = last_job.flatten().and_then(|job| job.outcome);
-        let has_warning = (outcome.iter().flat_map(|outcome| &outcome.findings))
-            .any(|finding| finding.code() == Code::Warning && finding.fix.is_empty());
+        let has_warning = (outcome.iter().flat_map(|outcome| &outcome.findings)).any(|finding| {
+            matches!(finding.code(), Code::Warning | Code::Disruption) && finding.fix.is_empty()
+        });
         if is_backup && is_current && !has_warning {
             return Ok(None);
         }

@@ -5,6 +5,7 @@ use super::Bucket;
 use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_core::{RequestId, limits};
+use holdfast_fs::Disk;
 use holdfast_store::{Finished, ObjectName, Store as _, StoreError, Upload};
 use std::{
     fs::File,
@@ -102,11 +103,12 @@ impl Upload for Spool {
         let (file, first) = (self.file.take(), std::mem::take(&mut self.first));
         let written = self.on_disk(move |dir| {
             let mut file = file.map_or_else(|| create_unnamed(dir), Ok)?;
-            let disk = rustix::fs::fstatvfs(&file)?;
-            if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_MIN {
+            let disk = Disk::of(&file)?;
+            let reserve = disk.work_reserve().max(FREE_MIN);
+            if disk.free < reserve {
                 return Err(io::Error::other(format!(
                     "less than {} MiB are free",
-                    FREE_MIN >> 20
+                    reserve >> 20
                 )));
             }
             file.write_all(&first)?;

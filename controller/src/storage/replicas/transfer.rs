@@ -18,13 +18,15 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, HasKind as _, PackId, UnixMillis, VaultId, limits};
-use holdfast_store::{Finished, ObjectKind, Store};
+use holdfast_fs::Disk;
+use holdfast_store::{Finished, ObjectKind, Space, Store};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use tokio::{sync::Mutex, time::Instant};
 
+const FULL: &str = "the store is full; add space, or see `holdfastctl store prune`";
 /// Maximum number of attempts to copy a vault's packs. An attempt is repeated if garbage collection or a new listing
 /// intervened.
 const ATTEMPTS_MAX: usize = 8;
@@ -318,14 +320,19 @@ impl<'a> Transfer<'a> {
                 "the store has reached its `capacity`; raise it, or see `holdfastctl store prune`",
             ));
         }
+        // Small objects may use the reserve, so that a full store still records deletions and keys.
+        if matches!(kind, ObjectKind::Pack(_)) && self.store.directory().is_some() {
+            let Space { total, free } = self.store.space().await?;
+            if (Disk { total, free }).usable() < len {
+                return Err(Error::no_space(FULL));
+            }
+        }
         objects::write(&*self.store, kind, bytes)
             .await
             .map_err(|error| match error.kind() {
                 // Replace the generic advice to delete snapshots. That helps the primary store, but frees nothing in a
                 // store that is behind.
-                ErrorKind::NoSpace => {
-                    Error::no_space("the store is full; add space, or see `holdfastctl store prune`")
-                }
+                ErrorKind::NoSpace => Error::no_space(FULL),
                 _ => error,
             })?;
         self.replica

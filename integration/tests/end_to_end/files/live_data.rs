@@ -119,8 +119,8 @@ fn busy_sqlite_databases_are_saved_consistently() {
         let commits = banks.each_ref().map(Bank::next_commit);
         let backup = cluster.backup(SOURCE);
         if backup.code != 0 {
-            // On an overloaded machine, a copy may exceed the limit for blocking writers.
-            assert_reports(backup, PARTIAL, "the limit for blocking writers");
+            // On an overloaded machine, a copy may find no pause between commits.
+            assert_reports(backup, PARTIAL, "it kept changing");
             continue;
         }
         complete += 1;

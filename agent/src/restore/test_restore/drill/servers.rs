@@ -12,7 +12,6 @@ use crate::{
     },
 };
 use holdfast_core::{ErrorKind, HasKind as _, Result, fault};
-use holdfast_driver_postgres::jobs::drill as postgres_drill;
 use holdfast_engine::{
     driver::Loader,
     job_context::JobContext,
@@ -137,6 +136,5 @@ pub(super) async fn load_dump(
         loaded => loaded?,
     };
     notes.append(&mut report.notes);
-    notes.extend(postgres_drill::examine_loaded(context, scratch).await?);
     Ok(Some(report))
 }

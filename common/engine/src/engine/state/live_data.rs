@@ -42,6 +42,8 @@ pub(crate) struct LiveData {
     pub changed: PathList,
     /// The data directories of running database servers.
     pub server_dirs: PathList,
+    /// The recovery kits that were skipped.
+    pub kits: PathList,
     /// Whether the parent trees are those of this backup's first pass.
     pub is_second_pass: bool,
     pub started_at: FileTime,

@@ -258,7 +258,7 @@ impl<R> Host<R> {
         for file in extensions
             .iter()
             .map(|extension| self.file(name, extension))
-            .filter(|file| file.exists())
+            .filter(|file| file.symlink_metadata().is_ok())
         {
             plan.step(
                 format!("Remove {}", file.display()),

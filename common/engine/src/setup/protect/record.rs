@@ -57,6 +57,9 @@ pub struct Record {
     /// Whether `wal_keep_size` was set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_wal: bool,
+    /// Its value. Older records lack it, and mean 512.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_wal_mib: Option<u64>,
 }
 
 /// The login with which `protect` changes a server.
@@ -116,6 +119,7 @@ impl Record {
             remote: None,
             shared_source: None,
             keeps_wal: false,
+            kept_wal_mib: None,
         })
     }
 

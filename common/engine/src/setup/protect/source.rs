@@ -249,7 +249,7 @@ async fn back_up(host: &Host, name: Name) -> Result<()> {
     let is_link = |finding: &CheckFinding| PathProblem::of(&finding.why) == PathProblem::LinkTarget;
     for finding in findings
         .clone()
-        .filter(|finding| finding.code() == Code::Warning || is_link(finding))
+        .filter(|finding| matches!(finding.code(), Code::Warning | Code::Disruption) || is_link(finding))
     {
         print(&format!("Warning: {}", finding.why));
     }

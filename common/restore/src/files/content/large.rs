@@ -1,10 +1,10 @@
 //! Records what the survey (the read-only walk before a restore) found about large existing files: which ones need not
-//! be read again, and which ones are overwritten in place for lack of space.
+//! be read again, and which ones are overwritten in place.
 
 use crate::{
     bounds::REWRITE_MIN,
     files::{lookup, metadata::link_key::LinkKey},
-    plan::{DiskSpace, Paths},
+    plan::Paths,
 };
 use holdfast_repo::{Entry, EntryKind, Timestamp};
 use rustix::fs::{FileType, Stat};
@@ -25,9 +25,6 @@ struct Replaced {
     version: Version,
     path: Vec<u8>,
     size: u64,
-    device: u64,
-    /// The additional bytes needed while both the old and the new file exist.
-    extra: u64,
 }
 
 #[derive(Default)]
@@ -46,16 +43,8 @@ impl LargeFiles {
         }
     }
 
-    /// Records that an entry replaces an existing file on `device`. While both files exist, they need `extra` bytes
-    /// more than the new file alone.
-    pub(crate) fn record_replaced(
-        &mut self,
-        existing: &Stat,
-        entry: &Entry,
-        device: u64,
-        extra: u64,
-        path: impl FnOnce() -> Vec<u8>,
-    ) {
+    /// Records that an entry replaces an existing file.
+    pub(crate) fn record_replaced(&mut self, existing: &Stat, entry: &Entry, path: impl FnOnce() -> Vec<u8>) {
         let has_single_link = lookup::kind(existing) == FileType::RegularFile
             && existing.st_nlink == 1
             && LinkKey::of(entry).is_none();
@@ -64,29 +53,16 @@ impl LargeFiles {
                 version: version(existing),
                 path: path(),
                 size: entry.size(),
-                device,
-                extra,
             });
         }
     }
 
-    /// Chooses the files to overwrite in place. With `overwrite_all`, these are all replaced files. Otherwise they are
-    /// the files without space for a temporary copy, on file systems where the finished restore is known to fit.
-    pub(crate) fn choose_overwrites(
-        &mut self,
-        spaces: &BTreeMap<u64, DiskSpace>,
-        overwrite_all: bool,
-    ) -> Paths {
+    /// Has all replaced files overwritten in place, and returns them.
+    pub(crate) fn overwrite_all(&mut self) -> Paths {
         let mut chosen = Paths::default();
         for file in std::mem::take(&mut self.replaced) {
-            if overwrite_all
-                || spaces.get(&file.device).is_some_and(|space| {
-                    space.is_exact && space.is_enough() && !space.fits_with_copy(file.extra)
-                })
-            {
-                self.overwritten.insert(file.version);
-                chosen.add(file.size, || file.path);
-            }
+            self.overwritten.insert(file.version);
+            chosen.add(file.size, || file.path);
         }
         chosen
     }

@@ -2,6 +2,7 @@
 
 use super::super::lookup::{self, magic};
 use crate::{path::shown, plan::DiskSpace};
+use holdfast_fs::Disk;
 use rustix::fs;
 use std::os::fd::BorrowedFd;
 
@@ -28,21 +29,11 @@ pub(super) fn has_exact_space(dir: BorrowedFd<'_>) -> bool {
 /// Returns the free space of a directory's file system, with no planned writes yet. `display_path` names it in
 /// messages.
 pub fn disk_space_of(dir: BorrowedFd<'_>, display_path: &[u8]) -> DiskSpace {
-    // Some file systems have no size, or do not report it.
-    let free = fs::fstatvfs(dir)
-        .ok()
-        .filter(|stats| stats.f_blocks > 0)
-        .map(|stats| {
-            let blocks = if rustix::process::geteuid().is_root() {
-                stats.f_bfree
-            } else {
-                stats.f_bavail
-            };
-            blocks.saturating_mul(stats.f_frsize)
-        });
+    let disk = Disk::of(dir).ok().filter(|disk| disk.total > 0);
     DiskSpace {
         at: shown(display_path),
-        free: free.unwrap_or(u64::MAX),
+        free: disk.map_or(u64::MAX, |disk| disk.free),
+        reserve: disk.map_or(0, Disk::work_reserve),
         is_exact: has_exact_space(dir),
         ..DiskSpace::default()
     }

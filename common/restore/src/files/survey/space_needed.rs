@@ -43,7 +43,7 @@ impl Surveyor<'_> {
         if let Some(existing) = existing {
             let path = || dir.path.path_of(&entry.name);
             let large = &mut self.result.large;
-            large.record_replaced(existing, entry, dir.device, old_bytes.min(new_bytes), path);
+            large.record_replaced(existing, entry, path);
         }
     }
 }

@@ -23,7 +23,7 @@ pub use table::PhysicalTableRestorer;
 pub(crate) use target::millis;
 
 use holdfast_core::{ErrorKind, count_of};
-use holdfast_driver_postgres::restore::{Network, ScratchServer, package_bin_dirs};
+use holdfast_driver_postgres::restore::{ScratchServer, package_bin_dirs};
 use holdfast_dump::{Client, Content, DumpError, Server, database, manifest::Database};
 use holdfast_restore::{
     RestoreError, Result,
@@ -127,7 +127,7 @@ impl DumpRestorer {
         dump: &Dump,
         databases: &[(&Database, &str)],
     ) -> Result<(ScratchServer, Client)> {
-        let scratch = ScratchServer::init(job, dump.manifest.major, databases, Network::None)?;
+        let scratch = ScratchServer::init(job, dump.manifest.major, databases)?;
         let client = self.connect(job, &scratch.server(SCRATCH_SUPERUSER, true), dump.manifest.major)?;
         dump.create_roles(job, &client)?;
         Ok((scratch, client))

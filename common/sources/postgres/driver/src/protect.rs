@@ -53,7 +53,7 @@ pub struct PostgresArgs {
     /// Select the server with this data directory.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Value for max_slot_wal_keep_size if it is unlimited, such as 50GiB. Defaults to a quarter of the free space.
+    /// Set max_slot_wal_keep_size, such as 50GiB. It limits every slot of the server, and lets the agent's slot retain WAL while the agent is stopped.
     #[arg(long, value_name = "SIZE")]
     pub slot_limit: Option<Size>,
     /// Superuser that makes the changes. Defaults to the name of the server's account.
@@ -111,7 +111,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     (record.port, record.admin) = (Some(server.port), admin.login.to_record());
     add_server_notes(&mut plan, &admin, &server, &record, &role.name);
     if is_replicated {
-        cluster.add_notes(&mut plan, &admin).await?;
+        cluster.add_notes(&mut plan);
     }
     // A standby's source starts to stream when another node joins it.
     let (mut limit, mut max_replay_mib) = (None, 0);
@@ -120,40 +120,34 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
         if host.is_new(&record) && record.is_streamed && !is_member {
             plan.note(max_replay::note(max_replay_mib));
         }
-        let request = slot_limit::Request {
-            data_dir: &server.data_dir,
-            slot: &role.name,
-            obsolete: &obsolete,
-            requested: args.slot_limit,
-            earlier: record.setting.as_ref(),
-            uses_patroni: patroni.is_some(),
-        };
         // Patroni applies a limit to all nodes, and only the primary knows the slots that it would invalidate.
-        let chosen = if patroni.is_some() && roles.is_on_standby {
+        if args.slot_limit.is_some() && patroni.is_some() && roles.is_on_standby {
             plan.note("The slot limit is set only by the run on the primary.");
-            Ok(None)
-        } else {
-            slot_limit::choose(&mut plan, &admin, request).await
-        };
-        match chosen {
-            Err(error) if !record.is_streamed && args.slot_limit.is_none() => {
-                plan.note(format!(
-                    "No slot limit is set yet; --slot-limit sets one ({error})."
-                ));
-            }
-            chosen => limit = chosen?,
+        } else if let Some(requested) = args.slot_limit {
+            let request = slot_limit::Request {
+                data_dir: &server.data_dir,
+                slot: &role.name,
+                obsolete: &obsolete,
+                requested,
+                earlier: record.setting.as_ref(),
+                uses_patroni: patroni.is_some(),
+            };
+            limit = slot_limit::choose(&mut plan, &admin, request).await?;
         }
     }
     if patroni.is_none() {
         record.setting = limit.clone().or(record.setting);
     }
-    let keeps_wal = shared.is_some()
-        && patroni.is_none()
-        && wal_keep::is_needed(&mut plan, &admin, &server.data_dir).await?;
-    record.keeps_wal |= keeps_wal;
+    let kept_wal = if patroni.is_none() && (record.is_streamed || shared.is_some()) {
+        wal_keep::choose(&mut plan, &admin, &server.data_dir).await?
+    } else {
+        None
+    };
+    record.keeps_wal |= kept_wal.is_some();
+    record.kept_wal_mib = kept_wal.or(record.kept_wal_mib);
 
     let login = Login::choose(host, &record, &roles, &role, shared)?;
-    host.save(&mut plan, &record, login.password.clone())?;
+    login.save(&mut plan, host, &record)?;
     // A copy on this host may share its pg_hba.conf with the original, which still needs its lines.
     let others = (host.records.iter()).filter(|other| other.name != record.name);
     let needed: Vec<_> = others.flat_map(|other| logins(host, other)).collect();
@@ -202,8 +196,8 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     if let Some(limit) = &limit {
         slot_limit::set(&mut plan, &admin, limit);
     }
-    if keeps_wal {
-        wal_keep::set(&mut plan, &admin);
+    if let Some(mib) = kept_wal {
+        wal_keep::set(&mut plan, &admin, mib);
     }
     former_dirs.retain(|dir| *dir != server.data_dir);
     host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;

@@ -49,9 +49,10 @@ pub use job_spec::recovery_spec;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{
     Plan, StartMode, TablespaceTarget,
-    prerequisites::{MissingFile, address_in_use, describe_missing, missing_files},
+    prerequisites::{MissingFile, describe_missing, missing_files},
 };
 pub use saved_config::{ConfigPaths, SavedConfig};
+pub use server::copy::{PromoteArgs, Published, connect_command};
 pub use server::scratch::SUPERUSER as SCRATCH_SUPERUSER;
 pub use server::scratch::{ScratchServer, Stop};
 pub use server::{
@@ -122,9 +123,8 @@ pub fn tablespace_targets(backup: &Backup, moved: &[String]) -> Result<Vec<Table
 
 /// The role of a server on this machine that replaces the one from which `snapshot` was taken.
 pub fn local_replacement(snapshot: &Snapshot) -> ServerRole {
-    let host = rustix::system::uname();
     ServerRole::Production {
-        is_original_host: snapshot.root().sealed.hostname == host.nodename().to_bytes(),
+        is_original_host: backup::is_of_this_host(snapshot),
         runs_subscriptions: true,
     }
 }

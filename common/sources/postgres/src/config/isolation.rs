@@ -21,6 +21,8 @@ pub enum Handling {
     /// It gets this value if the function finds that its own value uses a file or service of the host. A server in the
     /// original's own data directory keeps it.
     Confined(&'static str, fn(&str) -> bool),
+    /// It is an address, which a copy must not take from its original. It gets this value in a copy that outlasts its restore.
+    Private(&'static str),
     /// It controls the background workers of extensions, which do not start.
     Workers,
     /// The restore replaces or removes it.
@@ -45,6 +47,8 @@ pub const OUTSIDE_SETTINGS: &[(Handling, &[&str])] = &[
     (Handling::Confined("postgresql-%Y-%m-%d_%H%M%S.log", leaves_directory), &["log_filename"]),
     (Handling::Confined("stderr", names_syslog), &["log_destination"]),
     (Handling::Confined("pg_stat_tmp", leaves_directory), &["stats_temp_directory"]),
+    (Handling::Private(""), &["listen_addresses"]),
+    (Handling::Private("."), &["unix_socket_directories"]),
     (Handling::Workers, &[WORKERS, "shared_preload_libraries"]),
     (Handling::Rewritten, &[
         "archive_cleanup_command", "config_file", "data_directory", "hba_file", "ident_file", "primary_conninfo",
@@ -58,10 +62,10 @@ pub const OUTSIDE_SETTINGS: &[(Handling, &[&str])] = &[
         "wal_receiver_create_temp_slot",
     ]),
     (Handling::Kept, &[
-        // Addresses and authentication.
-        "gss_accept_delegation", "hosts_file", "krb_server_keyfile", "listen_addresses", "log_hostname", "port", "ssl",
+        // Authentication, and details of the addresses.
+        "gss_accept_delegation", "hosts_file", "krb_server_keyfile", "log_hostname", "port", "ssl",
         "ssl_ca_file", "ssl_cert_file", "ssl_crl_dir", "ssl_crl_file", "ssl_dh_params_file", "ssl_key_file",
-        "ssl_passphrase_command", "ssl_sni", "unix_socket_directories", "unix_socket_group", "unix_socket_permissions",
+        "ssl_passphrase_command", "ssl_sni", "unix_socket_group", "unix_socket_permissions",
         // Installed code, which runs only in a client's session.
         "dynamic_library_path", "extension_control_path", "extension_destdir", "jit_provider", "local_preload_libraries",
         "oauth_validator_libraries", "output_plugin_libraries", "session_preload_libraries",
@@ -116,8 +120,6 @@ pub struct Isolation {
     pub overridden: Vec<(&'static str, &'static str)>,
     /// The preloaded libraries whose background workers or jobs do not run.
     pub stopped: Vec<String>,
-    /// The preloaded libraries whose background workers could not be stopped.
-    pub unstopped: Vec<String>,
 }
 
 /// The data directory of a restored server.
@@ -125,6 +127,8 @@ pub struct Isolation {
 pub struct Location {
     /// Whether it has the path of the original's data directory.
     pub is_original: bool,
+    /// Whether it is on the original's host.
+    pub is_original_host: bool,
     /// The names of the symbolic links directly in it.
     pub links: Vec<String>,
 }
@@ -166,7 +170,7 @@ pub(super) fn isolate(
         let limit = JOB_LIMITS.iter().find(|(name, _)| *name == library);
         // A hot standby refuses to start with fewer worker slots than its primary had.
         match (replay, limit) {
-            (Replay::HotStandby, None) => isolation.unstopped.push(library),
+            (Replay::HotStandby, None) => {}
             (Replay::HotStandby, Some((_, limit))) => {
                 isolation.overridden.push((*limit, "0"));
                 isolation.stopped.push(library);
@@ -188,8 +192,13 @@ pub(super) fn isolate(
         auto.set(name, value)?;
     }
     for (name, handling) in classified() {
-        if let Handling::Disabled(value) = handling {
-            auto.set(name, value)?;
+        match handling {
+            Handling::Disabled(value) => auto.set(name, value)?,
+            Handling::Private(value) if auto.get(name).as_deref() != Some(value) => {
+                auto.set(&saved_name(name), &auto.get(name).unwrap_or_default())?;
+                auto.set(name, value)?;
+            }
+            _ => {}
         }
     }
     Ok(isolation)
@@ -212,7 +221,10 @@ pub(super) fn lift(auto: &mut SettingsFile, is_marked: bool) -> Result<(), PgErr
     for saved_name in saved {
         let name = saved_name[SAVED_PREFIX.len()..].replace("__", ".");
         let isolated = match classified().find(|(known, _)| *known == name) {
-            Some((_, Handling::Disabled(value) | Handling::Confined(value, _))) => value,
+            Some((
+                _,
+                Handling::Disabled(value) | Handling::Confined(value, _) | Handling::Private(value),
+            )) => value,
             _ if name == "hot_standby" => "off",
             _ => "0",
         };
@@ -285,12 +297,12 @@ mod tests {
         for (main, replay, is_original, expected) in cases {
             let location = Location {
                 is_original,
+                is_original_host: false,
                 links: vec!["log".into()],
             };
             let isolation = isolate(&mut file(""), &file(main), replay, &location).unwrap();
             let names: Vec<&str> = isolation.overridden.iter().map(|(name, _)| *name).collect();
             assert_eq!(names, expected, "{main}");
-            assert_eq!(isolation.unstopped == ["pg_net"], replay == Replay::HotStandby);
         }
     }
 

@@ -9,9 +9,10 @@ use crate::{
 /// Set to `on` in a restored copy. An agent does not stream such a server, because it may be only a trial.
 pub const RESTORED_SETTING: &str = "holdfast.restored";
 /// The advice that tells an operator how to undo the settings of a restored copy.
-pub const RETURN_TO_PRODUCTION: &str = "if it replaces the original, follow \"Return to production\" in \
-    docs/sources/postgresql-restore.md, which resets holdfast.restored and the other overrides (with \
-    archive_mode = on only if the server has an archive command); `restore --production` needs no such step";
+pub const RETURN_TO_PRODUCTION: &str =
+    "if it replaces the original, run `holdfast-agent promote` with its data directory";
+/// Set in a copy that is in its original's place. It holds the `archive_mode` with which that copy is promoted.
+const ARCHIVE_MODE_SETTING: &str = "holdfast.archive_mode";
 const SYNCHRONOUS_STANDBY_NAMES: &str = "synchronous_standby_names";
 /// Recovery settings of any PostgreSQL version that are harmful if another file sets them. A restore that configures
 /// recovery always overrides them, because a service may start the server with files that the restore never saw.
@@ -92,7 +93,7 @@ pub fn adjust_settings(
         // The backup may itself be of a copy.
         isolation::lift(auto, auto.get(RESTORED_SETTING).is_some())?;
     }
-    auto.remove(|name| name == RESTORED_SETTING);
+    auto.remove(|name| [RESTORED_SETTING, ARCHIVE_MODE_SETTING].contains(&name));
     let value = |name: &str| auto.get(name).or_else(|| main.get(name));
     let number = |name, default| value(name).and_then(|text| text.parse().ok()).unwrap_or(default);
     // The numbers are PostgreSQL's defaults.
@@ -110,7 +111,8 @@ pub fn adjust_settings(
             ..
         }
     ) && location.is_original;
-    let is_archiving = value("archive_mode").is_some_and(|mode| mode == "always" || isolation::is_on(&mode));
+    let archive_mode = value("archive_mode").unwrap_or_else(|| "off".into());
+    let is_archiving = archive_mode == "always" || isolation::is_on(&archive_mode);
     let mut adjustments = Adjustments {
         raised: recovery
             .and(needed)
@@ -134,6 +136,9 @@ pub fn adjust_settings(
         };
         adjustments.isolation = isolation::isolate(auto, main, replay, location)?;
         auto.set(RESTORED_SETTING, "on")?;
+        if location.is_original && location.is_original_host {
+            auto.set(ARCHIVE_MODE_SETTING, &archive_mode)?;
+        }
     } else if is_primary && !keeps_archiving {
         // The original's `archive_command` would write into the old source, or fail until WAL fills the disk.
         auto.set("archive_mode", "off")?;
@@ -156,6 +161,33 @@ pub fn adjust_settings(
     }
     auto.clear_other_spellings(main, &TARGETS)?;
     Ok(adjustments)
+}
+
+/// Where a promoted copy runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Promotion {
+    /// In the original's place, where it archives WAL like the original.
+    InPlace,
+    /// Elsewhere, where the original's `archive_command` could fail until WAL fills the disk.
+    Elsewhere,
+}
+
+/// Gives a copy the settings of [`ServerRole::Production`]. Returns `None`, and changes nothing, for any other server.
+pub fn promote(auto: &mut SettingsFile, has_recovered: bool) -> Result<Option<Promotion>, PgError> {
+    if auto.get(RESTORED_SETTING).is_none() {
+        return Ok(None);
+    }
+    let archive_mode = auto.get(ARCHIVE_MODE_SETTING);
+    isolation::lift(auto, true)?;
+    auto.remove(|name| [RESTORED_SETTING, ARCHIVE_MODE_SETTING].contains(&name));
+    auto.set("archive_mode", archive_mode.as_deref().unwrap_or("off"))?;
+    if has_recovered {
+        let names = recovery_settings_in(auto);
+        forget_recovery(auto, &names)?;
+    }
+    Ok(Some(
+        archive_mode.map_or(Promotion::Elsewhere, |_| Promotion::InPlace),
+    ))
 }
 
 /// Gives the recovery settings in `auto` neutral values after a production server has finished its recovery, so that

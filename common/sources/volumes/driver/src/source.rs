@@ -249,7 +249,11 @@ impl Backup {
             let outcome = files::read_trees(writer, selection).await?;
             Ok((outcome, self.find_writers(&survey.volumes).await))
         };
-        suspended::read(context, self.config.backup_timeout(), suspend, read).await
+        let result = suspended::read(context, self.config.backup_timeout(), suspend, read).await;
+        let moved = suspension.find_moved().await;
+        let (mut outcome, warnings) = result.map_err(|error| suspended::with_disruptions(error, &moved))?;
+        outcome.disruptions.extend(moved);
+        Ok((outcome, warnings))
     }
 
     /// Returns a warning for each container that was started or resumed while the volumes were read.

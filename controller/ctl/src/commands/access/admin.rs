@@ -9,6 +9,7 @@
 //! The certificates of one administrator are numbered. That number is the certificate's *incarnation*.
 
 use crate::{cli::access::RenewArgs, cluster::bytes_of, context::Context, output, rows::VaultRow};
+use holdfast_client::context::{KitRecord, Secrets};
 use holdfast_core::{
     ErrorKind, Fault, Name, Result,
     fault::{denied, invalid, not_found},
@@ -69,9 +70,20 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     }
     let incarnation = next_incarnation(&name, existing.as_ref(), known_admins);
     let tls = issue(&kit, name, incarnation)?;
-    let context = context_with(existing, dir, &kit, tls, addresses)?;
+    let is_new = existing.is_none();
+    let mut context = context_with(existing, dir, &kit, tls, addresses)?;
+    if args.forget_passphrase && context.is_locked() {
+        context.forget_passphrase(replacement_secrets(&kit)?)?;
+    }
     // Save the certificate before presenting it, because the controllers then reject all older ones.
     context.save()?;
+    if is_new {
+        // The kit has reached this place without the context that was created with it.
+        context.save_kit_record(&KitRecord {
+            original: None,
+            is_confirmed: true,
+        })?;
+    }
 
     // Present the new certificate to the controllers, and renew their CA.
     let actor = context.tls.identity().actor();
@@ -254,6 +266,12 @@ pub(crate) fn context_with(
         admin_public_keys,
         tls,
         root: kit.root.certificate().clone(),
+        secrets: replacement_secrets(kit)?.into(),
+    })
+}
+
+fn replacement_secrets(kit: &RecoveryKit) -> Result<Secrets> {
+    Ok(Secrets {
         signing: kit.replacement_signing_key()?,
         sealing: SealingKey::generate(),
     })
@@ -268,7 +286,7 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
     control
         .finish_renewal(v1::FinishRenewalRequest {
             issuing_ca_der: bytes_of(&issuing_ca),
-            signing_key: bytes_of(&context.signing.public().0),
+            signing_key: bytes_of(&context.secrets()?.signing.public().0),
         })
         .await
         .map_err(from_status)?;
@@ -334,6 +352,7 @@ mod tests {
         let path = dir.path().join("kit.txt");
         kit.save(&path).unwrap();
         let args = RenewArgs {
+            forget_passphrase: false,
             kit: path,
             address: None,
             admin: None,

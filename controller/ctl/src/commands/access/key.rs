@@ -43,15 +43,12 @@ struct Report<'a> {
 
 pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
     match command {
+        KeyCommand::ConfirmKit { copy } => super::custody::confirm_kit(cluster, &copy).await,
+        KeyCommand::Lock { passphrase_file } => {
+            super::custody::lock(&cluster.context, passphrase_file.as_deref())
+        }
         KeyCommand::Rotate(args) => {
-            let (vault, keys) = open_vault(cluster, &args.vault).await?;
-            check_no_agent_is_ahead(&agents_of(cluster, &vault).await?, &keys)?;
-            let keys = keys.rotated()?;
-            publish(cluster, &vault, &args.vault, &keys).await?;
-            message!(
-                "note: to read new backups, users with keys need new credentials, and other administrators must run \
-                 `holdfastctl admin renew --kit FILE`"
-            );
+            let (vault, keys) = rotate(cluster, &args.vault).await?;
             distribute(cluster, &vault, &keys, &args).await
         }
         KeyCommand::Distribute(args) => {
@@ -65,6 +62,25 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
         }
         KeyCommand::Status { vault, output } => status(cluster, vault.as_ref(), output.output).await,
     }
+}
+
+/// Publishes a new key, which the agents do not have yet.
+async fn rotate(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
+    let (vault, keys) = open_vault(cluster, name).await?;
+    check_no_agent_is_ahead(&agents_of(cluster, &vault).await?, &keys)?;
+    let keys = keys.rotated()?;
+    publish(cluster, &vault, name, &keys).await?;
+    message!(
+        "note: to read new backups, users with keys need new credentials, and other administrators must run \
+         `holdfastctl admin renew --kit FILE`"
+    );
+    Ok((vault, keys))
+}
+
+/// Gives a new key to the agents that remain in a vault, without waiting for them.
+pub(super) async fn replace_key(cluster: &Cluster, name: &Name) -> Result<()> {
+    let (vault, keys) = rotate(cluster, name).await?;
+    send_grants(cluster, &vault, &keys).await.map(drop)
 }
 
 /// Finds a vault and its keys. The name that the cluster reports is checked against the signed name and the locally

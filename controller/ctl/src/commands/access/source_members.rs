@@ -1,6 +1,6 @@
 //! `agent add-member`, `agent remove-member` and `agent set-primary`: the hosts that share a PostgreSQL source.
 
-use super::key::{open_vault, share_keys};
+use super::key::{open_vault, replace_key, share_keys};
 use crate::{
     cli::{MemberArgs, MembersArgs},
     cluster::{Cluster, Control, request_id},
@@ -84,9 +84,13 @@ pub(super) async fn remove(cluster: &Cluster, args: &MemberArgs) -> Result<()> {
     change(cluster, source, agent.as_str(), "remove").await?;
     if has_keys {
         let vault = cluster.vault(vault_of(cluster, source, &all).await?).await?.name;
-        message!(
-            "note: {agent} still has the keys of vault {vault}; to replace them, run: holdfastctl key rotate {vault}"
-        );
+        let vault: Name = vault.parse().map_err(invalid)?;
+        replace_key(cluster, &vault).await.map_err(|fault| {
+            let text =
+                format!("{agent} was removed, but still has the current key of vault {vault}: {fault}");
+            Fault::new(ErrorKind::Partial, text).with_hint(format!("holdfastctl key rotate {vault}"))
+        })?;
+        message!("Vault {vault} has a new key, from which the members derive a new password.");
     }
     output::report_as(
         &json!({"source": source, "removed": agent}),

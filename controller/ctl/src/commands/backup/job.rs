@@ -74,6 +74,35 @@ pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     }
 }
 
+/// Like [`follow`], but Ctrl-C cancels a restore that has not started. It could otherwise replace later work.
+pub(crate) async fn follow_restore(cluster: &Cluster, job: JobId) -> Result<JobRow> {
+    let interrupted = match follow(cluster, job).await {
+        Err(fault) if fault.kind == ErrorKind::Interrupted => fault,
+        outcome => return outcome,
+    };
+    let request = v1::WatchJobRequest {
+        job: bytes_of(job.as_bytes()),
+    };
+    let mut updates = cluster
+        .control()
+        .watch_job(request)
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    let current = updates
+        .message()
+        .await
+        .map_err(from_status)?
+        .and_then(|update| update.job);
+    if current.is_some_and(|current| current.state != job_state::RUNNING)
+        && cluster.cancel_job(job).await?.state == job_state::CANCELLED
+    {
+        let text = format!("job {job} had not started, and was cancelled");
+        return Err(Fault::new(ErrorKind::Interrupted, text));
+    }
+    Err(interrupted)
+}
+
 async fn follow_with_reconnects(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     let progress = Progress::new();
     let mut last_update = Instant::now();
@@ -243,7 +272,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
         job_state::SUCCEEDED => match job
             .findings
             .iter()
-            .find(|finding| finding.code() == Code::Warning)
+            .find(|finding| matches!(finding.code(), Code::Warning | Code::Disruption))
         {
             Some(warning) if job.kind == "backup" => {
                 let separator = if warning.fix.is_empty() { "" } else { "; " };

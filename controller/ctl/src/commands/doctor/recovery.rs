@@ -1,13 +1,8 @@
 //! The checks with which `doctor` verifies that one store and the recovery kit are enough to restore everything.
 
-use super::{Checks, get};
-use crate::{cluster::Cluster, output::count_of};
-use holdfast_core::{Result, fault::denied};
-use holdfast_net::{
-    kit::RecoveryKit,
-    sealed::{self, SealedKind},
-    status::from_status,
-};
+use super::Checks;
+use crate::{cluster::Cluster, commands::access::custody::open_vaults, output::count_of};
+use holdfast_net::{kit::RecoveryKit, status::from_status};
 use holdfast_proto::v1;
 use std::path::Path;
 
@@ -61,7 +56,8 @@ pub(super) async fn check_store(cluster: &Cluster, checks: &mut Checks) {
 
 /// Checks that the recovery kit decrypts the keys of every vault.
 pub(super) async fn check_kit(cluster: &Cluster, path: &Path, checks: &mut Checks) {
-    match open_vaults(cluster, path).await {
+    let opening = async { open_vaults(cluster, &RecoveryKit::load(path)?).await };
+    match opening.await {
         Ok(count) => checks.pass("recovery kit", format!("decrypts every vault ({count})")),
         Err(fault) => checks.fault(
             "recovery kit",
@@ -69,28 +65,4 @@ pub(super) async fn check_kit(cluster: &Cluster, path: &Path, checks: &mut Check
             "use the recovery kit that `init` created for this cluster",
         ),
     }
-}
-
-/// Decrypts every vault's keys with the kit at `path`, and returns the number of vaults.
-async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
-    let kit = RecoveryKit::load(path)?;
-    if kit.cluster != cluster.context.cluster {
-        return Err(denied(format!(
-            "the kit belongs to another cluster, {} ({})",
-            kit.cluster_name, kit.cluster
-        )));
-    }
-    let trusted = kit.trusted_signers()?;
-    let vaults = get::vaults(cluster).await?;
-    for vault in &vaults {
-        sealed::open(
-            &vault.key_object,
-            &kit.recovery_key,
-            &trusted,
-            vault.id,
-            SealedKind::VaultKeys,
-        )
-        .map_err(|error| denied(format!("the kit cannot decrypt vault {}: {error}", vault.name)))?;
-    }
-    Ok(vaults.len())
 }

@@ -384,6 +384,7 @@ async fn prepare_primary(
         return Ok(None);
     };
     let bucket = PrimaryStoreArgs {
+        store_dir: None,
         store: Some(location.clone()),
         credentials: Some(credentials.to_owned()),
         take_over: true,

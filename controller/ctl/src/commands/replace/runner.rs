@@ -15,7 +15,7 @@ use holdfast_net::{durable, retry::Backoff};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -23,8 +23,6 @@ use std::{
 use tokio::process::{Child, Command};
 
 const PROGRAM: &str = "holdfast-controller";
-const DROP_IN_DIR: &str = "/etc/systemd/system/holdfast-controller.service.d";
-const DROP_IN_FILE: &str = "recovered-stores.conf";
 /// The file in the state directory to which a child process logs.
 const LOG_FILE: &str = "replacement.log";
 /// The first and the longest pause between attempts to reach a controller that is starting.
@@ -55,7 +53,7 @@ impl Runner {
             hand_over(installation, survey)?;
         }
         if layout.is_for_service() && setup::is_installed(setup::CONTROLLER_UNIT) {
-            if allow_writes(&directories)? || !installation.is_finished {
+            if init::allow_writes("recovered-stores.conf", &directories)? || !installation.is_finished {
                 setup::reload_and_restart(setup::CONTROLLER_UNIT)?;
             }
             setup::start(setup::CONTROLLER_UNIT)?;
@@ -179,25 +177,4 @@ fn directories(installation: &Installation, survey: &Survey) -> Result<Vec<PathB
     }
     directories.retain(|path| !path.starts_with(&installation.layout.state_dir));
     Ok(directories)
-}
-
-/// Lets the unit write to these directories. Returns whether that changes its settings.
-fn allow_writes(directories: &[PathBuf]) -> Result<bool> {
-    let mut text = String::from("# Written by `holdfastctl replace-controller`.\n[Service]\n");
-    for path in directories.iter().filter_map(|path| path.to_str()) {
-        if !path.contains(char::is_control) {
-            let escaped = path.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
-            // With `-`, the controller also starts while the directory is missing.
-            text += &format!("ReadWritePaths=\"-{escaped}\"\n");
-        }
-    }
-    let file = Path::new(DROP_IN_DIR).join(DROP_IN_FILE);
-    if directories.is_empty() || fs::read_to_string(&file).is_ok_and(|written| written == text) {
-        return Ok(false);
-    }
-    fs::create_dir_all(DROP_IN_DIR)
-        .and_then(|()| fs::set_permissions(DROP_IN_DIR, fs::Permissions::from_mode(0o755)))
-        .map_err(io(format!("create {DROP_IN_DIR}")))?;
-    durable::write(&file, text.as_bytes(), 0o644)?;
-    Ok(true)
 }

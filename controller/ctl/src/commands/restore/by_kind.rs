@@ -9,7 +9,7 @@ use crate::{
     progress::Ticker,
 };
 use holdfast_client::restore::{
-    Action, Changes, FileOptions, RecoveryOptions, Resolved, RestoreLayout, directory,
+    Action, Changes, FileOptions, RecoveryOptions, Resolved, RestoreLayout, directory, local_aside,
 };
 use holdfast_core::{
     Fault, JobId, Name, Result,
@@ -25,6 +25,7 @@ use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError, RestoreOptions, Snapshot,
     client::{self, Prepared},
+    files::Aside,
     replay::{ReplayOptions, StreamReplay},
     restorer::{self, Report, RestoreJob, Restorer},
 };
@@ -169,6 +170,7 @@ impl Request<'_> {
         Ok(KindRestore {
             resolved: Resolved {
                 changes_database: self.changes_database(kind),
+                overwrites_rows: self.changes_database(kind) && self.merges() && self.server.replace,
                 ..Resolved::new(snapshot, self.agent, destination, changes).await
             },
             files: self.files.clone(),
@@ -178,6 +180,7 @@ impl Request<'_> {
             restorer: SharedRestorer(Arc::new(Mutex::new(prepared.restorer))),
             agent_options: prepared.agent_options,
             printed,
+            aside: local_aside(),
             to: self.to.map(Path::to_path_buf),
             into: self.server.into.clone(),
             no_space_check: self.target.no_space_check,
@@ -189,9 +192,12 @@ impl Request<'_> {
     fn changes_database(&self, kind: &str) -> bool {
         let is_database =
             kind == "postgres" || holdfast_specs::find(kind).is_some_and(|kind| kind.restore.replays_stream);
-        let merges =
-            self.server.keys.is_some() || (!self.dump.table.is_empty() && self.dump.rename.is_none());
-        is_database && (merges || self.server.replace || self.files.in_place)
+        is_database && (self.merges() || self.server.replace || self.files.in_place)
+    }
+
+    /// Whether the restore adds keys or rows to existing ones.
+    fn merges(&self) -> bool {
+        self.server.keys.is_some() || (!self.dump.table.is_empty() && self.dump.rename.is_none())
     }
 
     /// Fails if an option is given that does not apply to a snapshot of this source kind.
@@ -218,6 +224,7 @@ impl Request<'_> {
             ("--instant", self.target.instant),
             ("--keep-newer", self.files.keep_newer),
             ("--only-missing", self.files.only_missing),
+            ("--publish", self.target.publish.is_some()),
             ("--overwrite", self.files.overwrite),
             ("--numeric-owner", self.files.numeric_owner),
             ("--strip-prefix", self.files.strip_prefix.is_some()),
@@ -325,6 +332,7 @@ pub(crate) struct KindRestore {
     /// The kind's options as JSON, or the reason why an agent cannot run this restore.
     agent_options: Result<String>,
     printed: PrintedWarnings,
+    pub(crate) aside: Aside,
     to: Option<PathBuf>,
     into: Option<String>,
     files: FileOptions,
@@ -380,6 +388,7 @@ impl KindRestore {
     pub(crate) fn options(&self) -> RestoreOptions {
         RestoreOptions {
             in_place: self.files.in_place,
+            aside: Some(self.aside.clone()),
             dry_run: self.files.dry_run,
             no_space_check: self.no_space_check,
             ..RestoreOptions::default()
@@ -424,6 +433,9 @@ impl KindRestore {
             }
         };
         ticker.stop().await;
+        for note in self.aside.notes() {
+            message!("note: {note}");
+        }
         let report = &outcome?;
         let restored = KindRestoreReport {
             resolved: &self.resolved,
@@ -468,7 +480,9 @@ impl KindRestore {
         confirm::announce(&self.resolved, &self.files, self.format).await?;
         let job = submit(cluster, agent, spec).await?;
         job::finish(
-            job::follow(cluster, job).await?.with_resolved(&self.resolved),
+            job::follow_restore(cluster, job)
+                .await?
+                .with_resolved(&self.resolved),
             self.format,
         )
     }
@@ -476,6 +490,7 @@ impl KindRestore {
 
 /// Creates a restore job. Each call is a new request.
 pub(crate) async fn submit(cluster: &Cluster, agent: &Name, spec: v1::SourceRestoreSpec) -> Result<JobId> {
+    cluster.require_connected(agent).await?;
     let request = v1::RunRestoreRequest {
         request_id: request_id(),
         agent: agent.to_string(),

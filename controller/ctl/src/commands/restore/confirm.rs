@@ -8,6 +8,7 @@ use crate::{
 use holdfast_client::restore::{FileOptions, Resolved};
 use holdfast_core::{ErrorKind, Fault, Result, limits::LISTED_PROBLEMS_MAX, message};
 use holdfast_restore::plan::{OnPlan, Plan};
+use std::io::IsTerminal as _;
 use tokio::sync::{mpsc, oneshot};
 
 /// Number of paths that are shown per section of a restore plan. `-o wide` shows all that the plan lists.
@@ -32,6 +33,13 @@ pub(super) async fn announce(resolved: &Resolved, args: &FileOptions, format: Fo
         Format::Name | Format::Json | Format::Yaml => message!("{text}"),
     }
     let question = "This changes the data of an existing database. Continue?";
+    if resolved.overwrites_rows && !args.dry_run {
+        return prompt::require_consent(
+            args.yes,
+            "This overwrites current data, which is not saved. Continue?",
+        )
+        .await;
+    }
     if resolved.changes_database && !ask(question, args).await {
         return Err(Fault::new(
             ErrorKind::Interrupted,
@@ -109,9 +117,9 @@ pub(super) async fn approve(plan: &Plan, resolved: &Resolved, args: &FileOptions
     !(is_other_host || plan.is_risky()) || ask("Continue?", args).await
 }
 
-/// Returns whether to proceed. Prompts only in an interactive session.
+/// Returns whether to proceed. Without a terminal to read from, it does, because the replaced data is saved.
 async fn ask(question: &str, args: &FileOptions) -> bool {
-    if args.dry_run || args.yes || !prompt::is_interactive() {
+    if args.dry_run || args.yes || !std::io::stdin().is_terminal() {
         return true;
     }
 

@@ -4,17 +4,13 @@
 //! `restore_targets` apply as usual.
 
 use super::successor;
-use crate::{
-    cli::RestoreArgs,
-    cluster::{Cluster, Control},
-};
+use crate::{cli::RestoreArgs, cluster::Cluster};
 use holdfast_client::data::Opener;
 use holdfast_core::{
-    ErrorKind, Fault, Name, Result, SourceRef, escape,
+    Name, Result, SourceRef, escape,
     fault::{invalid, not_found},
     message, shell,
 };
-use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
 use holdfast_restore::pattern::is_pattern;
 use std::{
@@ -46,7 +42,6 @@ pub(crate) async fn resolve(cluster: &Cluster, source: &SourceRef, args: &mut Re
         Some(agent) => agent.clone(),
         None => named_agent(cluster, source, &args.source).await?,
     };
-    require_connected(cluster, &agent).await?;
     // The agent allows restores to a protected directory, but not to its parent.
     if let [path] = &args.files.paths[..]
         && is_directory_root(cluster, source, Path::new(path)).await
@@ -58,24 +53,6 @@ pub(crate) async fn resolve(cluster: &Cluster, source: &SourceRef, args: &mut Re
     args.agent = Some(agent);
     args.to = Some(dir.clone());
     args.files.strip_prefix = Some(dir);
-    Ok(())
-}
-
-/// Refuses to queue the restore, which could replace files that are written before the agent returns.
-async fn require_connected(cluster: &Cluster, agent: &Name) -> Result<()> {
-    let request = |after| v1::ListRequest { after, limit: 0 };
-    let agents = cluster
-        .list(Control::list_agents, request, |page| (page.agents, page.next))
-        .await?;
-    if agents
-        .iter()
-        .any(|found| found.name == agent.as_str() && !found.connected)
-    {
-        let text = format!("agent {agent} is not connected; nothing was restored or queued");
-        return Err(
-            Fault::new(ErrorKind::Unavailable, text).with_hint("start the agent, and repeat the command")
-        );
-    }
     Ok(())
 }
 

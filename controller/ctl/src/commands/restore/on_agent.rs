@@ -22,7 +22,7 @@ pub(super) async fn run(
     args: &RestoreArgs,
 ) -> Result<()> {
     let format = args.output.output;
-    let finished = job::follow(cluster, restore.submit(cluster).await?)
+    let finished = job::follow_restore(cluster, restore.submit(cluster).await?)
         .await?
         .with_resolved(&prepared.resolved);
     if prepared.is_postgres {

@@ -131,10 +131,9 @@ fn describe_archiving(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
              a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it".into());
     } else if !cluster.is_production {
         lines.push(format!(
-            "note: archiving and subscriptions are disabled in postgresql.auto.conf, as is WAL streaming, to isolate \
-             this copy from the original, but queries can still reach other servers, for example through foreign \
-             tables; {RETURN_TO_PRODUCTION}"
-        ));
+            "note: this is an isolated copy, without archiving and subscriptions. A server that Holdfast starts cannot open \
+             connections; {RETURN_TO_PRODUCTION}"
+));
     }
 }
 

@@ -301,6 +301,7 @@ mod tests {
             destination: holdfast_client::restore::directory(Path::new("/x")),
             recovery_point: holdfast_job::restore::Point::BeforeEvent { time: None },
             changes_database: false,
+            overwrites_rows: false,
         }
     }
 

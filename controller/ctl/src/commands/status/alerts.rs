@@ -1,6 +1,7 @@
 //! The problems in the output of `status`.
 
 use super::{Certificate, Status};
+use crate::commands::access::custody::{CONFIRM, UNCONFIRMED};
 use holdfast_client::row;
 use holdfast_core::escape;
 use holdfast_proto::v1;
@@ -76,6 +77,25 @@ impl Alert {
         })
     }
 
+    pub(super) fn of_unconfirmed_kit() -> Self {
+        Self {
+            severity: WARNING.into(),
+            text: format!("{UNCONFIRMED}; {CONFIRM}"),
+            explanation: Explanation {
+                code: "kit_unconfirmed".into(),
+                subject: None,
+                title: "Recovery kit has no confirmed copy".into(),
+                cause: UNCONFIRMED.into(),
+                next_step: CONFIRM.into(),
+                detail: None,
+            },
+        }
+    }
+
+    pub(super) fn is_unconfirmed_kit(&self) -> bool {
+        self.explanation.code == "kit_unconfirmed"
+    }
+
     /// The alert for an unfinished instant restore on this machine.
     pub(super) fn of_instant_restore(restore: &v1::InstantRestore) -> Self {
         let (severity, title) = if restore.is_failing {
@@ -88,7 +108,7 @@ impl Alert {
             severity: severity.into(),
             text: format!("{subject}: {cause}; {next_step}"),
             explanation: Explanation {
-                code: "certificate_expires".into(),
+                code: "instant_restore".into(),
                 subject: Some(subject.into()),
                 title: title.into(),
                 cause,

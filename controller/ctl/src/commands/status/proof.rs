@@ -27,6 +27,9 @@ impl Status {
                 count_of(count, "source")
             )),
         }
+        if self.alerts.iter().any(super::Alert::is_unconfirmed_kit) {
+            caveats.push("the recovery kit has no confirmed copy".into());
+        }
         let mut text = match tested {
             1.. if untested == 0 && self.is_all_protected() => " and tested".into(),
             1.. if untested == 0 => format!(", {tested} tested"),

@@ -355,12 +355,13 @@ fn chosen_time_is_previewed_and_restored(console: &Console, fields: &[(&str, &st
         "Host db1 refuses this restore",
         "--latest",
     ]);
-    let (address, page) = preview_with(&[("until", "time"), ("at", time), ("start", "on"), ("port", "5432")]);
+    let port = holdfast_integration::harness::free_port().to_string();
+    let (address, page) = preview_with(&[("until", "time"), ("at", time), ("start", "on"), ("port", &port)]);
     let _ = page.shows(&[
         "PostgreSQL cluster",
         "on timeline 1",
         "--at '2",
-        "'--server-options=-c port=5432' --start",
+        &format!("--publish {port}"),
     ]);
     assert!(!to.exists());
     let _ = start_and_wait(console, &address).shows(&[

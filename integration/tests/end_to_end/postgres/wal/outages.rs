@@ -126,10 +126,7 @@ fn an_asynchronous_agent_advances_its_slot_without_counting_as_a_standby() {
     wait_for(server, &unstored);
 
     server.set("max_slot_wal_keep_size", "-1");
-    wait::until("a warning about the removed limit", || {
-        let status = fixture.cluster.ctl(["status", "-o", "json"]).text();
-        status.contains("max_slot_wal_keep_size = '100MB'").then_some(())
-    });
+    wait_for(server, "temporary FROM pg_replication_slots");
 }
 
 #[test]

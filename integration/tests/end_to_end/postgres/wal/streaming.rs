@@ -122,12 +122,7 @@ fn assert_nothing_confirmed(server: &Server) {
 fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
     let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
     let server = &fixture.server;
-    let found = findings(&fixture);
-    assert!(
-        found.len() == 1 && found[0].0 == "max_slot_wal_keep_size",
-        "{found:?}"
-    );
-    found[0].1.lines().for_each(|statement| server.execute(statement));
+    assert_eq!(findings(&fixture), []);
 
     // Use the documented role with SCRAM, at first without a `pg_hba.conf` line for replication.
     server.set("max_slot_wal_keep_size", "100MB");

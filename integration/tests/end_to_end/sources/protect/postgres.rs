@@ -12,7 +12,7 @@ use std::{fs, os::unix::fs::MetadataExt as _};
 
 pub(super) const LEFTOVERS: &str = "SELECT (SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%') \
     + (SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'holdfast%') \
-    + (SELECT count(*) FROM pg_file_settings WHERE name = 'max_slot_wal_keep_size')";
+    + (SELECT count(*) FROM pg_file_settings WHERE name IN ('max_slot_wal_keep_size', 'wal_keep_size'))";
 
 /// Debian's rules for the socket. Without root, the server's account is not named `postgres`.
 pub(super) fn local_rules() -> String {
@@ -62,7 +62,8 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     let (password, printed) = (fs::read_to_string(password_file).unwrap(), output + &server.log());
     assert!(!printed.contains(&password) && !printed.contains("SCRAM-SHA-256$"));
     assert_eq!(server.number("SELECT count(*) FROM pg_roles WHERE rolsuper"), 1);
-    assert_ne!(server.query("SHOW max_slot_wal_keep_size"), "-1");
+    assert_eq!(server.query("SHOW max_slot_wal_keep_size"), "-1");
+    assert_eq!(server.query("SHOW wal_keep_size"), "512MB");
 
     server.execute("INSERT INTO t VALUES (2)");
     let time = server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
@@ -200,7 +201,6 @@ fn two_clusters_and_a_standby_share_a_host() {
     first.set("synchronous_standby_names", "");
     first.execute("SELECT pg_create_physical_replication_slot('other', true)");
     first.execute("CREATE TABLE t AS SELECT generate_series(1, 50000)");
-    host.assert_refused(&line, CONFLICT, "also limits these slots: other");
     host.assert_refused(&format!("{line} --slot-limit 4MiB"), CONFLICT, "could invalidate");
     let _ = host.protect(&format!("{line} --slot-limit 200MiB")).ok();
     second.set("max_slot_wal_keep_size", "1000TB");
@@ -210,7 +210,7 @@ fn two_clusters_and_a_standby_share_a_host() {
             .text()
             .contains("db1/postgres-5432 is protected")
     );
-    assert_ne!(second.query("SHOW max_slot_wal_keep_size"), "1000TB");
+    assert_eq!(second.query("SELECT temporary FROM pg_replication_slots"), "t");
     first.set("synchronous_standby_names", name);
     host.assert_refused(&format!("{line} --undo"), CONFLICT, "could wait indefinitely");
     first.set("synchronous_standby_names", "");
@@ -226,8 +226,7 @@ fn two_clusters_and_a_standby_share_a_host() {
     let mut standby = first.standby(base, "standby");
     fs::write(standby.data().join("pg_hba.conf"), local_rules()).unwrap();
     standby.start();
-    // The standby gets a role and a slot limit.
-    for (option, changes) in [("", 2), ("--undo", 0)] {
+    for (option, changes) in [("", 1), ("--undo", 0)] {
         let line = format!("{} --name standby {option}", selector(&standby));
         let stopped = host.protect(&line).expect_code(PARTIAL).stderr;
         first.execute(&stopped[stopped.find("BEGIN;").unwrap()..]);

@@ -161,6 +161,10 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
 
     // If the child process of `BGSAVE` dies, the previous RDB file stays in place and must not be backed up.
     cluster.apply_redis(SOURCE, "method: bgsave");
+    redis::cmd("CONFIG")
+        .arg(&["SET", "save", "3600 1"])
+        .exec(&mut server.connect())
+        .unwrap();
     server.wait_for("rdb_bgsave_in_progress", "0");
     server.run("BGSAVE");
     server.wait_for("rdb_bgsave_in_progress", "0");
@@ -189,7 +193,7 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
 
 #[test]
 fn a_backup_does_not_join_a_save_that_began_before_it() {
-    let (cluster, server) = setup("--repl-diskless-sync no");
+    let (cluster, server) = setup("--repl-diskless-sync no --rdb-del-sync-files yes");
     server.run("FLUSHALL; MSET a 1 b 2 c 3 d 4 e 5; CONFIG SET rdb-key-save-delay 700000");
     let (forks, mut other) = (server.info("total_forks"), server.connect());
     redis::cmd("REPLCONF")
@@ -227,11 +231,12 @@ fn a_backup_reports_how_its_save_affects_the_server() {
     let (cluster, server) = setup("--appendonly no");
     server.run("CONFIG SET repl-diskless-sync no");
     cluster.apply_redis(SOURCE, "method: replication");
-    assert_reports(cluster.backup(SOURCE), 0, "deleted keys can return");
+    assert_reports(cluster.backup(SOURCE), INVALID, "repl-diskless-sync yes");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "restores deleted keys");
 
     // A directory in place of the file makes every save fail.
     let file = server.dir.join("dump.rdb");
-    fs::remove_file(&file).unwrap();
+    assert!(!file.exists());
     fs::create_dir(&file).unwrap();
     let mut set = ::redis::cmd("CONFIG");
     set.arg(&["SET", "save", "3600 1"])

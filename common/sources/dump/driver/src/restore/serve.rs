@@ -2,7 +2,7 @@
 
 use super::{Dump, DumpRestorer, databases};
 use holdfast_core::Code;
-use holdfast_driver_postgres::restore::{self as postgres, Network, ScratchServer};
+use holdfast_driver_postgres::restore::{self as postgres, ScratchServer};
 use holdfast_dump::{Content, DumpError};
 use holdfast_engine::driver::Loader;
 use holdfast_restore::{
@@ -42,7 +42,7 @@ pub(crate) fn loader(mut restorer: DumpRestorer, replay: Option<StreamReplay>) -
         let named: Vec<_> = (manifest.databases.iter())
             .map(|database| (database, rename.as_deref().unwrap_or(&database.name)))
             .collect();
-        let scratch = ScratchServer::init(job, manifest.major, &named, Network::Isolated)?;
+        let scratch = ScratchServer::init(job, manifest.major, &named)?;
         restorer.into = Some(scratch.server(SCRATCH_SUPERUSER, true));
         // A new server has none of the dump's roles, and already has the database `postgres`.
         (restorer.options.globals, restorer.options.replace) = (true, true);

@@ -6,19 +6,15 @@
 //! in its vault.
 
 use super::{instant::serve_command, recovery_target};
-use crate::{
-    restore::{
-        self as postgres, Backup, Network, PostgresReport, RecoverTo, Request, ServerRole, Start, Started,
-        Starting, Until, instant,
-    },
-    source::DEFAULT_PORT,
+use crate::restore::{
+    self as postgres, Backup, Network, PostgresReport, RecoverTo, Request, ServerRole, Start, Started,
+    Starting, Until, instant,
 };
 use holdfast_core::{
     Code, ErrorKind, Fault, Result, SourceRef, count_of, fault, format_size, limits::LISTED_PROBLEMS_MAX,
     shell,
 };
 use holdfast_engine::{
-    config::drop_in,
     job_context::{JobContext, Phase, failed},
     restore::{describe_problems, privileges_finding},
     restore_job::{
@@ -29,18 +25,16 @@ use holdfast_engine::{
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{Progress, RestoreError, shown};
 use std::{
-    os::unix::net::UnixStream,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
 
-/// Runs a cluster restore job. With `may_start_privately`, a copy can start beside its original. Recovery plans do not
-/// allow that, because their later steps would reach the wrong server.
+/// Runs a cluster restore job.
 pub async fn run(
     context: &JobContext,
     source: &SourceRef,
     spec: &ClusterRestoreSpec,
-    may_start_privately: bool,
+    is_plan_step: bool,
 ) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     let target = PathBuf::from(&spec.target);
@@ -50,24 +44,20 @@ pub async fn run(
     opened.check_source(source)?;
     let backup = Backup::find(&opened.snapshot).await?;
     let backup = backup.ok_or_else(|| fault::invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
-    let is_plan_step = !may_start_privately;
-    let may_start_privately = may_start_privately && !spec.production;
-    let private =
-        if spec.start && may_start_privately && is_copy(context, &opened, &target, spec.in_place).await {
-            Some(private_socket(&target)?)
-        } else {
-            None
-        };
     let request = build_request(context, source, spec, target, &opened, is_plan_step).await?;
     let until = request.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
-    let (server_options, note) = private.unzip();
     let server = Start {
         dir: request.dir.clone(),
         major: backup.manifest.version,
-        options: server_options,
+        options: None,
         until,
         network: Network::Shared,
         for_others: true,
+    };
+    let server = if spec.production {
+        server
+    } else {
+        server.isolated()
     };
     let is_instant = spec.instant && spec.start;
     let (restored, launched) = if is_instant {
@@ -86,7 +76,7 @@ pub async fn run(
         match start(context, server, launched, is_instant).await {
             Ok(started) => {
                 report.server = Some(started.into());
-                socket_note = note.filter(|_| until != Until::Stopped);
+                socket_note = connection_note(&spec.target).filter(|_| !spec.production);
             }
             // The start failed, but the restored files are kept and still reported.
             Err(error) => {
@@ -200,35 +190,13 @@ pub async fn restore(
     }
 }
 
-/// Whether the restored server must leave its saved address to another server, which may be stopped at the moment.
-async fn is_copy(context: &JobContext, opened: &OpenSnapshot, target: &Path, is_in_place: bool) -> bool {
-    if target.starts_with(drop_in::default_restore_dir(&context.config.state_dir)) {
-        return true;
-    }
-    // An in-place restore replaces a server, so it must get that server's address.
-    if is_in_place || private_socket(target).is_err() {
-        return false;
-    }
-    let occupied = postgres::address_in_use(&opened.snapshot)
-        .await
-        .unwrap_or_default();
-    // A crashed server leaves its socket behind.
-    occupied.is_some_and(|address| !address.starts_with('/') || UnixStream::connect(address).is_ok())
-}
-
-/// Returns the options for a server that listens only on a socket in its data directory, and a note for the operator.
-/// The options pass through a shell and the path comes from a controller, so a path that needs quoting is refused.
-fn private_socket(dir: &Path) -> Result<(String, CheckFinding)> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:".contains(&byte);
-    let dir = dir
-        .to_str()
-        .filter(|dir| dir.bytes().all(is_plain))
-        .ok_or_else(|| {
-            fault::invalid("to start a copy, choose a path with only letters, digits and /._-+:")
-        })?;
-    let options = format!("-c listen_addresses= -c port={DEFAULT_PORT} -c unix_socket_directories={dir}");
-    let note = CheckFinding::about(Code::Problem, "cluster", "the restored server listens only on a socket in its data directory, and not on the original's address").with_fix(format!("connect as its owner on that host: psql -h {dir} -p {DEFAULT_PORT}"));
-    Ok((options, note))
+fn connection_note(dir: &str) -> Option<CheckFinding> {
+    let command = postgres::connect_command(Path::new(dir))?;
+    let text = "the copy listens only on a socket in its data directory";
+    Some(
+        CheckFinding::about(Code::Problem, "cluster", text)
+            .with_fix(format!("connect as its owner on that host: {command}")),
+    )
 }
 
 /// Starts the restored server unless it is already `launched`, and waits until it has recovered. The directory of an

@@ -1,17 +1,10 @@
 //! The PostgreSQL servers of a recovery drill, which keep running for the drill's checks.
 
-use super::{
-    recovery_target,
-    test_restore::{Trial, isolation, queries::Server},
-};
-use crate::restore::{
-    self as postgres, Backup, Network, SCRATCH_SUPERUSER, ScratchServer, Tablespace, describe_missing,
-    scratch_settings,
-};
+use super::{recovery_target, test_restore::Trial};
+use crate::restore::{self as postgres, Backup, Tablespace, describe_missing};
 use holdfast_core::{Code, Result, SourceRef, fault};
 use holdfast_engine::{
-    blocking::blocking, job_context::JobContext, restore_job::OpenSnapshot, sources,
-    test_restore::scratch::Scratch,
+    job_context::JobContext, restore_job::OpenSnapshot, sources, test_restore::scratch::Scratch,
 };
 use holdfast_net::drill_report::CANNOT_START;
 use holdfast_postgres::TargetAction;
@@ -81,27 +74,4 @@ fn override_notes(backup: &Backup) -> Vec<String> {
         );
     }
     notes
-}
-
-/// Examines the isolation of the server in `scratch`, into which a dump was loaded. Returns notes for the report.
-pub async fn examine_loaded(context: &JobContext, scratch: &Scratch) -> Result<Vec<String>> {
-    let server = ScratchServer::detached(scratch.path(), &scratch.fd_path());
-    let mut notes = Vec::new();
-    let owner = server.open_data_dir()?.owner();
-    let network = match blocking(move || Ok(owner.try_without_network())).await? {
-        Ok(()) => Network::Isolated,
-        Err(reason) => {
-            notes.push(format!(
-                "the server ran without network isolation (it did not listen on any address): {reason}"
-            ));
-            Network::Shared
-        }
-    };
-    let server = Server {
-        socket: &server.socket_dir(),
-        port: scratch_settings::PORT,
-        cancel: &context.cancel,
-    };
-    notes.extend(isolation::examine(&server, &[SCRATCH_SUPERUSER.into()], network).await?);
-    Ok(notes)
 }

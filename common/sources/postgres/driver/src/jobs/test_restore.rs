@@ -6,7 +6,6 @@
 
 mod amcheck;
 mod collations;
-pub(super) mod isolation;
 pub(super) mod queries;
 mod verdict;
 mod wal_tablespaces;
@@ -206,9 +205,8 @@ impl Trial<'_> {
         extensions.and_then(|extensions| server.configure_restored(self.backup, restored, &extensions))?;
         // `made_elsewhere` lists the tablespaces that WAL replay would create outside the data directory.
         wal_tablespaces::reject_any(&restored.made_elsewhere)?;
-        let network = self.choose_network(run_as, &mut report);
         tracing::debug!(target: "holdfast::phase", phase = "test-recover");
-        let started = match self.start(network).await {
+        let started = match self.start(run_as.strictest_network()).await {
             Ok(started) => started,
             Err(error) if verdict::is_snapshot_fault(&error) => {
                 report.recover_ms = millis(recovery_start.elapsed());
@@ -224,39 +222,15 @@ impl Trial<'_> {
         tracing::debug!(target: "holdfast::phase", phase = "test-check");
         let checks_start = Instant::now();
         self.run_checks(run_as, &mut report, findings).await?;
-        if self.is_drill {
-            report.notes.extend(self.check_isolation(network).await?);
-        } else if let Ok(missing) = restoring::missing_files(&self.opened.snapshot, self.backup).await {
+        if !self.is_drill
+            && let Ok(missing) = restoring::missing_files(&self.opened.snapshot, self.backup).await
+        {
             // The test ran with its own settings, so it has not noticed what the backed-up ones lack.
             report.notes.extend(restoring::describe_missing(&missing));
         }
         report.check_ms = millis(checks_start.elapsed());
         verdict::check_conclusive(&report, findings)?;
         Ok(completed(report, std::mem::take(findings)))
-    }
-
-    /// Chooses the server's network isolation, and adds a note to the report if this host supports none.
-    fn choose_network(&self, run_as: RunAs, report: &mut TestReport) -> Network {
-        match run_as.try_without_network() {
-            // A drill goes on to run its own commands against the server, so it gets the stricter isolation.
-            Ok(()) if self.is_drill => Network::Isolated,
-            Ok(()) => Network::None,
-            Err(why) => {
-                report.notes.push(format!(
-                    "the server ran without network isolation (it did not listen on any address): {why}"
-                ));
-                Network::Shared
-            }
-        }
-    }
-
-    async fn check_isolation(&self, network: Network) -> Result<Option<String>> {
-        let server = Server {
-            socket: &self.server().socket_dir(),
-            port: scratch_settings::PORT,
-            cancel: &self.context.cancel,
-        };
-        isolation::examine(&server, &self.login_roles(), network).await
     }
 
     /// Starts the server with the trial's settings, and waits until it is ready.

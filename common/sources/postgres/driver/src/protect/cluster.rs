@@ -39,9 +39,6 @@ const TIMELINE: &str = "CASE WHEN pg_is_in_recovery() THEN (SELECT greatest(time
     (SELECT received_tli FROM pg_stat_wal_receiver)) FROM pg_control_checkpoint(), pg_control_recovery()) \
     ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int END";
 
-const ADMITS_REMOTE_REPLICATION: &str = "EXISTS (SELECT FROM pg_hba_file_rules WHERE 'replication' = ANY (database) \
-    AND 'all' = ANY (user_name) AND address !~ '^(127[.]|::1$|localhost$|samehost$)' AND auth_method <> 'reject')";
-
 /// A server's relation to the existing sources.
 pub(super) struct Cluster {
     node: DatabaseNode,
@@ -143,19 +140,15 @@ impl Cluster {
     }
 
     /// Explains what the other nodes of a replicated cluster need.
-    pub async fn add_notes(&self, plan: &mut Plan<'_>, admin: &Admin) -> Result<()> {
+    pub fn add_notes(&self, plan: &mut Plan<'_>) {
         if !self.accepts_members {
             plan.note("Protection ends at a failover. For the nodes to share this source, run `holdfastctl agent allow-protect` for each, and repeat this command on every node.");
-            return Ok(());
+            return;
         }
         plan.note("Run this command on every node of the cluster, so that the source follows the primary.");
         if let Some(other) = &self.unrelated {
             plan.note(format!("{other} is a separate source with the same system identifier. If it protects this very cluster, keep only the one that streams: run this command with --undo on the other source's host, and then again without."));
         }
-        if admin.is_true(ADMITS_REMOTE_REPLICATION).await? {
-            plan.note("pg_hba.conf lets every role replicate from other hosts. Anyone who has had the vault's keys can derive the password of the agents' role, so limit those lines to your replication user.");
-        }
-        Ok(())
     }
 
     pub fn join_request(&self, source: &SourceRef) -> JoinClusterRequest {

@@ -9,7 +9,7 @@ use super::{
     role::{Role, Roles, shared_marker},
 };
 use crate::{config::ClusterConfig, source::test_login};
-use holdfast_core::{ErrorKind, Result, SourceRef};
+use holdfast_core::{ErrorKind, Result, SourceRef, fault};
 use holdfast_engine::{
     setup::protect::{
         host::Host,
@@ -19,8 +19,8 @@ use holdfast_engine::{
     },
     state::{State, member_password_file},
 };
-use holdfast_net::retry::Backoff;
-use std::{path::PathBuf, time::Duration};
+use holdfast_net::{durable, retry::Backoff};
+use std::{fs, os::unix::fs::symlink, path::PathBuf, time::Duration};
 use zeroize::Zeroizing;
 
 /// How long a login is retried while the server reloads `pg_hba.conf`.
@@ -32,6 +32,8 @@ pub(super) struct Login {
     /// `None` until an administrator has sent this host the source's keys.
     pub password: Option<Zeroizing<String>>,
     pub file: PathBuf,
+    /// For a shared role, `file` links to this one, which the agent can rewrite.
+    members_file: Option<PathBuf>,
     /// The role's comment, which shows how its password was chosen.
     marker: String,
     /// Whether the source is named after another host.
@@ -64,20 +66,46 @@ impl Login {
                     .found
                     .iter()
                     .all(|found| found.source.vault == vault.as_bytes()[..]);
-                (has_keys.then(|| state.member_password(&source)), shared_marker())
+                (
+                    state.member_passwords(&source).next().filter(|_| has_keys),
+                    shared_marker(),
+                )
             }
         };
         Ok(Self {
-            file: if password.is_some() {
-                file
-            } else {
-                member_password_file(&host.config.state_dir, &source)
-            },
+            file,
+            members_file: (marker == shared_marker())
+                .then(|| member_password_file(&host.config.state_dir, &source)),
             password,
             marker,
             is_member,
             role: role.clone(),
         })
+    }
+
+    /// Adds the steps that save the record and the password.
+    pub fn save<'a>(&self, plan: &mut Plan<'a>, host: &'a Host, record: &Record) -> Result<()> {
+        let Some(target) = self.members_file.clone() else {
+            return host.save(plan, record, self.password.clone());
+        };
+        host.save(plan, record, None)?;
+        let (link, password) = (self.file.clone(), self.password.clone());
+        let is_saved =
+            |password: &Zeroizing<String>| fs::read(&target).is_ok_and(|saved| saved == password.as_bytes());
+        if fs::read_link(&link).is_ok_and(|found| found == target) && password.iter().all(is_saved) {
+            return Ok(());
+        }
+        plan.step(
+            format!("Link {} to the members' password", link.display()),
+            async move {
+                if let Some(password) = password {
+                    durable::write(&target, password.as_bytes(), durable::PRIVATE_FILE)?;
+                }
+                let _ = fs::remove_file(&link);
+                symlink(&target, &link).map_err(fault::io(format!("create {}", link.display())))
+            },
+        );
+        Ok(())
     }
 
     fn is_established(&self) -> bool {

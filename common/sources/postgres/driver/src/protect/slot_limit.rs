@@ -1,15 +1,14 @@
-//! Bounds the agent's replication slot with `max_slot_wal_keep_size`, which applies to all slots of a server.
+//! `--slot-limit`: sets `max_slot_wal_keep_size`, which applies to all slots of a server.
 
 use super::{admin::Admin, role::Role};
 use crate::source::node::POSITION;
 use holdfast_core::{Result, Size, fault, format_size};
 use holdfast_engine::setup::protect::{conflict, invalid, plan::Plan, record::ChangedSetting};
+use holdfast_fs::Disk;
 use holdfast_postgres::quote;
 use std::path::Path;
 
 const SETTING: &str = "max_slot_wal_keep_size";
-/// The default limit is a quarter of the free space, which leaves space for growth and for other servers.
-const FREE_SPACE_DIVISOR: u64 = 4;
 /// With a limit of fewer WAL segments, an ordinary checkpoint could invalidate a slot.
 const SEGMENTS_MIN: u64 = 4;
 /// Maximum number of other slots that a message names.
@@ -23,13 +22,13 @@ pub(super) struct Request<'a> {
     pub slot: &'a str,
     /// The roles whose slots are about to be dropped.
     pub obsolete: &'a [Role],
-    pub requested: Option<Size>,
+    pub requested: Size,
     /// The limit that an earlier run has recorded.
     pub earlier: Option<&'a ChangedSetting>,
     pub uses_patroni: bool,
 }
 
-/// Returns the limit to set, or `None` if the server has a suitable one. Other slots are limited only on request.
+/// Returns the limit to set, or `None` if the server already has it.
 pub(super) async fn choose(
     plan: &mut Plan<'_>,
     admin: &Admin,
@@ -45,8 +44,7 @@ pub(super) async fn choose(
     } = request;
     let current = admin.setting(SETTING).await?;
     let wal = data_dir.join("pg_wal");
-    let space = rustix::fs::statvfs(&wal).map_err(fault::io_at("inspect", &wal))?;
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    let free = Disk::at(&wal).map_err(fault::io_at("inspect", &wal))?.free;
     if current == "-1"
         && earlier.is_none()
         && admin
@@ -60,14 +58,7 @@ pub(super) async fn choose(
     let current_bytes = admin
         .value::<i64>(&format!("pg_size_bytes(current_setting('{SETTING}'))"))
         .await?;
-    let has_slot = admin
-        .is_true(&format!(
-            "EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}')"
-        ))
-        .await?;
-    let is_suitable =
-        |bytes: u64| requested.map_or(has_slot || bytes <= free, |size| size.0 >> 20 == bytes >> 20);
-    if u64::try_from(current_bytes).is_ok_and(is_suitable) {
+    if u64::try_from(current_bytes).is_ok_and(|bytes| bytes >> 20 == requested.0 >> 20) {
         plan.note(format!("{SETTING} is already {current}, and is not changed."));
         return Ok(None);
     }
@@ -78,12 +69,9 @@ pub(super) async fn choose(
         || (!uses_patroni && admin.setting("allow_alter_system").await? == "off")
     {
         let text = format!("{SETTING} is {current}, and ALTER SYSTEM cannot change it on this server");
-        return Err(conflict(
-            text,
-            "set a limit that fits the disk, and repeat this command",
-        ));
+        return Err(conflict(text, "omit --slot-limit"));
     }
-    let mib = (requested.map_or(free / FREE_SPACE_DIVISOR, |size| size.0) >> 20).min(i32::MAX as u64);
+    let mib = (requested.0 >> 20).min(i32::MAX as u64);
     let min = admin
         .value::<u64>("pg_size_bytes(current_setting('wal_segment_size'))")
         .await?
@@ -120,17 +108,10 @@ pub(super) async fn choose(
     }
     let affected = admin.list(&others("NOT temporary")).await?;
     if !affected.is_empty() {
-        let text = format!(
-            "{SETTING} must be set so that the agent's slot cannot fill the disk, but it also limits these slots: {}. A standby or subscriber that falls further behind must be rebuilt",
+        plan.note(format!(
+            "{SETTING} also limits these slots: {}. A standby or subscriber that falls further behind must be rebuilt.",
             affected.join(", ")
-        );
-        if requested.is_none() {
-            return Err(conflict(
-                text,
-                format!("to accept this, add a limit such as --slot-limit {mib}MiB"),
-            ));
-        }
-        plan.note(format!("{text}."));
+        ));
     }
     Ok(Some(ChangedSetting {
         value: format!("{mib}MB"),

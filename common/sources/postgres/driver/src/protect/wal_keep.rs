@@ -1,9 +1,10 @@
-//! Sets `wal_keep_size` on a node of a replicated cluster. A promoted server has no slot until the agent notices the
-//! promotion, and its first checkpoint could otherwise remove WAL that was not stored.
+//! Sets `wal_keep_size`, which retains WAL while the agent has no slot: when it is stopped, and after a promotion. Unlike
+//! a limit for slots, it cannot harm another program.
 
 use super::admin::Admin;
 use holdfast_core::Result;
 use holdfast_engine::setup::protect::{plan::Plan, record::Record};
+use holdfast_fs::Disk;
 use std::path::Path;
 
 const KEPT_MIB: u64 = 512;
@@ -12,25 +13,28 @@ const FREE_SPACE_DIVISOR: u64 = 8;
 const IS_UNSET: &str = "SELECT source = 'default' AND current_setting('allow_alter_system', true) IS DISTINCT FROM 'off' \
     FROM pg_settings WHERE name = 'wal_keep_size'";
 
-/// Returns whether to set it. A value that the user has chosen is never changed.
-pub(super) async fn is_needed(plan: &mut Plan<'_>, admin: &Admin, data_dir: &Path) -> Result<bool> {
-    let space = rustix::fs::statvfs(data_dir.join("pg_wal"));
-    let free = space.map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize));
-    let is_needed = free / FREE_SPACE_DIVISOR >= KEPT_MIB << 20 && admin.is_true(IS_UNSET).await?;
-    if !is_needed && admin.setting("wal_keep_size").await? == "0" {
-        plan.note("wal_keep_size is 0, so a failover can leave a gap in the stream, until the backup that then starts. Set it on every node.");
+/// Returns the value to set, in MiB. A value that the user has chosen is never changed.
+pub(super) async fn choose(plan: &mut Plan<'_>, admin: &Admin, data_dir: &Path) -> Result<Option<u64>> {
+    let free = Disk::at(&data_dir.join("pg_wal")).map_or(0, |disk| disk.free);
+    let mib = ((free / FREE_SPACE_DIVISOR) >> 20).min(KEPT_MIB);
+    if mib > 0 && admin.is_true(IS_UNSET).await? {
+        return Ok(Some(mib));
     }
-    Ok(is_needed)
+    if admin.setting("wal_keep_size").await? == "0" {
+        plan.note("wal_keep_size is 0, so a failover or a restart of the agent can leave a gap in the stream, until the backup that then starts.");
+    }
+    Ok(None)
 }
 
-pub(super) fn set(plan: &mut Plan<'_>, admin: &Admin) {
-    let sql = format!("ALTER SYSTEM SET wal_keep_size = '{KEPT_MIB}MB';");
-    add_step(plan, admin, "Retain WAL for the agent after a promotion", sql);
+pub(super) fn set(plan: &mut Plan<'_>, admin: &Admin, mib: u64) {
+    let sql = format!("ALTER SYSTEM SET wal_keep_size = '{mib}MB';");
+    add_step(plan, admin, "Retain WAL while the agent is stopped", sql);
 }
 
 /// Adds the step that removes the setting, unless it has been changed since.
 pub(super) async fn undo(plan: &mut Plan<'_>, admin: &Admin, record: &Record) -> Result<()> {
-    if record.keeps_wal && admin.file_setting("wal_keep_size").await? == Some(format!("{KEPT_MIB}MB")) {
+    let mib = record.kept_wal_mib.unwrap_or(KEPT_MIB);
+    if record.keeps_wal && admin.file_setting("wal_keep_size").await? == Some(format!("{mib}MB")) {
         add_step(
             plan,
             admin,

@@ -36,6 +36,12 @@ pub struct Backup {
     pub history: TimelineHistory,
     /// The path at which the original server saw its data directory, if the manifest has it.
     pub(super) original_dir: Option<PathBuf>,
+    /// Whether it was taken on a host with this one's name.
+    pub(super) is_of_this_host: bool,
+}
+
+pub(super) fn is_of_this_host(snapshot: &Snapshot) -> bool {
+    snapshot.root().sealed.hostname == rustix::system::uname().nodename().to_bytes()
 }
 
 impl Backup {
@@ -113,6 +119,7 @@ impl Backup {
             .collect();
         Ok(Some(Self {
             original_dir,
+            is_of_this_host: is_of_this_host(snapshot),
             manifest,
             label,
             map,

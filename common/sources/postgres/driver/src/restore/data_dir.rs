@@ -76,6 +76,10 @@ impl DataDir {
         self.owner
     }
 
+    pub(super) fn fd(&self) -> std::os::fd::BorrowedFd<'_> {
+        self.dir.as_fd()
+    }
+
     /// Whether it is on a FUSE mount, like that of an instant restore.
     pub(super) fn is_mounted(&self) -> bool {
         rustix::fs::fstatfs(&self.dir)

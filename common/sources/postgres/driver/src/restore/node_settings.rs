@@ -9,7 +9,7 @@ use super::{
     saved_config::MAIN_CONF,
 };
 use crate::detect::PATRONI_FILE;
-use holdfast_postgres::{ConfigFiles as _, ConfigSyntax, FlatConfig, SettingsFile};
+use holdfast_postgres::{ConfigFiles as _, ConfigSyntax, FlatConfig, SettingsFile, promote};
 use holdfast_restore::Result;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -49,6 +49,8 @@ impl NodeSettings {
                 .ok()
                 .filter(|_| flat.unread.is_empty())
         });
+        // The addresses of an isolated copy are not those of its node.
+        let auto = auto.and_then(|mut auto| promote(&mut auto, false).ok().map(|_| auto));
         // A main file without any setting is damaged.
         let main = main.filter(|main| main.names().next().is_some());
         // The restore replaces a certificate in the data directory.

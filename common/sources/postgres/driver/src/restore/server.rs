@@ -4,6 +4,7 @@
 //! `postmaster.pid` gives its state, and `pg_control` its position. After a promotion, the new timeline's history file
 //! records where and why recovery ended. This is based on the `pg_ctl` documentation and on files from real servers.
 
+pub(super) mod copy;
 pub(super) mod preload;
 pub(super) mod process;
 pub(super) mod running;
@@ -312,7 +313,10 @@ fn launch(start: &Start, data_dir: &DataDir, bin: &Path, log: &Path) -> Result<C
     // The owner may have no access to this process's working directory.
     command.current_dir(&start.dir);
     command.stdout(Stdio::null()).stderr(Stdio::piped());
-    command.spawn().map_err(io_error("run", &program))
+    start
+        .network
+        .spawn(&mut command)
+        .map_err(io_error("run", &program))
 }
 
 /// The state in `postmaster.pid`.

@@ -140,6 +140,7 @@ impl ConfigWriter<'_> {
                 Some(original) => *original == self.plan.dir || is_same_path(original, &self.plan.dir),
                 None => self.plan.replaces_cluster(),
             },
+            is_original_host: self.backup.is_of_this_host,
             links: links.collect(),
         })
     }
@@ -160,20 +161,7 @@ impl ConfigWriter<'_> {
                     isolation.stopped.join(", ")
                 );
             }
-            self.note(
-                text,
-                "if the copy replaces the original, also reset these settings, as \"Return to production\" describes",
-            );
-        }
-        if !isolation.unstopped.is_empty() {
-            self.note(
-                format!(
-                    "the background workers of {} can reach production, because a server that pauses at its target \
-                     needs worker processes",
-                    isolation.unstopped.join(", ")
-                ),
-                "do not resume this server; restore again with --action promote instead",
-            );
+            self.note(text, "`promote` resets them");
         }
     }
 

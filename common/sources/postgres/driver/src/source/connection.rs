@@ -222,7 +222,7 @@ impl ReplicationConnection {
 
     /// Requests the WAL of `leg`, a range on one timeline. The server's answer, including a refusal, arrives through
     /// [`Self::receive`].
-    pub async fn start(&mut self, slot: &str, leg: Leg) -> Result<()> {
+    pub async fn start(&mut self, slot: Option<&str>, leg: Leg) -> Result<()> {
         self.query(&start_command(slot, leg)).await
     }
 
@@ -373,8 +373,9 @@ impl ReplicationConnection {
     }
 }
 
-fn start_command(slot: &str, Leg { timeline, from, .. }: Leg) -> String {
-    format!("START_REPLICATION SLOT {slot} PHYSICAL {from} TIMELINE {timeline}")
+fn start_command(slot: Option<&str>, Leg { timeline, from, .. }: Leg) -> String {
+    let slot = slot.map(|slot| format!("SLOT {slot} ")).unwrap_or_default();
+    format!("START_REPLICATION {slot}PHYSICAL {from} TIMELINE {timeline}")
 }
 
 fn text_column(row: &Row, index: usize) -> Option<String> {

@@ -9,10 +9,13 @@ mod concerns;
 mod fork;
 mod member;
 mod pacing;
+mod password;
+mod patroni;
 mod receiver;
+mod retention;
 mod segment_file;
 mod slot;
-mod slot_guard;
+mod temporary_slot;
 mod transfer;
 mod withheld;
 
@@ -28,7 +31,7 @@ use super::{
     server::resolve_data_dir,
     session::Session,
 };
-use crate::config::{ServerFiles, ServerSettings, cluster_of};
+use crate::config::{ClusterConfig, ServerFiles, ServerSettings, cluster_of};
 use concerns::{Findings, finding, leftover_findings, settings_findings, streaming_findings};
 use fork::Fork;
 use holdfast_core::{
@@ -41,18 +44,19 @@ use holdfast_engine::{
     journal::{Resume, StreamWriter, WriterOptions},
     selection::check_allowed,
 };
-use holdfast_net::durable;
-use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
+use holdfast_postgres::{ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
+use patroni::patroni_finding;
+use retention::{Retention, Slot};
 use slot::{ServerView, SlotState};
-use slot_guard::{is_excessive, patroni_finding, report_unapplied_limit, track_limit};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 use transfer::{Transfer, superseded};
 
 /// How often the server's settings and the slot are checked while streaming synchronously.
@@ -65,16 +69,13 @@ const STANDBY_POLL: Duration = Duration::from_secs(3);
 const DOWN_POLL: Duration = Duration::from_secs(1);
 /// How long one run waits for a server that is down.
 const DOWN_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The name of a marker file that exists while the server may have the slot. While the slot is known to exist, the file
-/// holds the system identifier and the timeline; otherwise it is empty.
-const SLOT_MARKER: &str = "slot";
-const SLOT_MARKER_MAX: usize = 64;
 
 /// Streams the WAL of one source.
 pub(crate) struct WalFollower {
     spec: PostgresSpec,
     is_synchronous: bool,
     saved_state: Mutex<SavedState>,
+    retention: Arc<Retention>,
 }
 
 /// The follower's state that persists from one run to the next.
@@ -89,6 +90,8 @@ struct SavedState {
     /// Whether the journal has refused this server. No slot is created then, because it would only fill the server's
     /// disk.
     is_refused: bool,
+    /// The task that runs [`Slot::guard`].
+    guard: Option<AbortOnDropHandle<()>>,
 }
 
 /// The connection settings of a synchronous follower, published to jobs while it runs.
@@ -111,6 +114,7 @@ impl WalFollower {
             spec: spec.clone(),
             is_synchronous: spec.streaming == "sync",
             saved_state: Mutex::default(),
+            retention: Arc::default(),
         })
     }
 
@@ -120,6 +124,8 @@ impl WalFollower {
 
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
+        let section = self.section(context)?;
+        password::renew(context, section).await;
         let mut run = self.prepare(context)?;
         self.saved_state.lock().fork = Fork::load(&context.dir);
         run.update_report();
@@ -138,30 +144,22 @@ impl WalFollower {
         let work = async {
             let view = run.wait_for_primary(host).await?;
             run.track_slot(host).await;
-            let result = tokio::select! {
-                () = run.monitor() => None,
-                result = run.stream(&view) => Some(result),
-            };
-            let Some(result) = result else {
-                // The WAL sender must exit before its slot can be dropped.
-                sleep(DOWN_POLL).await;
-                run.drop_slot().await?;
-                return Err(unavailable(
+            let wal_dir = view.data_directory.as_ref().map(|dir| dir.join("pg_wal"));
+            let guard = tokio::spawn(run.slot().guard(wal_dir, self.is_synchronous));
+            self.saved_state.lock().guard = Some(AbortOnDropHandle::new(guard));
+            tokio::select! {
+                () = run.monitor() => Err(unavailable("the replication slot is being replaced")),
+                () = self.retention.releasing.notified() => Err(unavailable(
                     "WAL is written faster than it is stored, so the slot was dropped before it fills the server's disk",
-                ));
-            };
-            if result.is_err()
-                && is_excessive(&context.dir, &view)
-                && let Err(error) = run.release_stuck_slot(view.slot_state).await
-            {
-                tracing::warn!(source = %context.source, %error, "cannot release the replication slot");
+                )),
+                result = run.stream(&view) => result,
             }
-            result
         };
         tokio::select! {
             () = context.stop.cancelled() => Ok(()),
             result = work => result,
             error = run.hosts.watch(host) => Err(error),
+            () = password::renewed(context, section) => Err(unavailable("reconnecting with a new password")),
         }
     }
 
@@ -170,7 +168,7 @@ impl WalFollower {
     pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
         let run = match self.prepare(context) {
             // Without a marker file, the server has no slot to drop.
-            Err(_) if !context.dir.join(SLOT_MARKER).exists() => return Ok(()),
+            Err(_) if !retention::may_exist(&context.dir) => return Ok(()),
             Err(error) if error.kind == ErrorKind::Denied && error.origin == Origin::Local => {
                 let slot = slot_name(&context.source);
                 tracing::warn!(%error, slot, "cannot drop the replication slot; drop it manually if the server still exists");
@@ -187,11 +185,15 @@ impl WalFollower {
         }
     }
 
+    fn section<'a>(&self, context: &'a FollowerContext) -> Result<&'a ClusterConfig> {
+        let this_agent = &context.state.membership.name;
+        cluster_of(&context.config, this_agent, &context.source, &self.spec.cluster)
+    }
+
     /// Creates a run with the connection settings from `agent.toml`.
     fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<FollowerRun<'a>> {
-        let this_agent = &context.state.membership.name;
-        let section = cluster_of(&context.config, this_agent, &context.source, &self.spec.cluster)?;
-        member::save_password(context, section)?;
+        let section = self.section(context)?;
+        password::save_first(context, section)?;
         Ok(FollowerRun {
             follower: self,
             context,
@@ -216,12 +218,10 @@ impl FollowerRun<'_> {
             match ServerView::query_with_fallback(&self.settings, &self.slot_name).await {
                 Ok(view) if view.is_standby => {
                     if view.slot_state != SlotState::Missing {
-                        self.drop_slot().await?;
+                        self.slot().release().await?;
                         self.track_slot(host).await;
                     }
-                    let mut found = Findings::default();
-                    report_unapplied_limit(&view, &mut found.warnings);
-                    self.record_findings(found, 0);
+                    self.record_findings(Findings::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
                     last_reached = Instant::now();
@@ -261,24 +261,18 @@ impl FollowerRun<'_> {
         }
     }
 
-    /// Drops a slot that is about to fill the disk, unless it has advanced from `before`, its state when the failed run
-    /// started. The next run creates a new slot.
-    async fn release_stuck_slot(&self, before: SlotState) -> Result<()> {
-        let view = ServerView::query_with_fallback(&self.settings, &self.slot_name).await?;
-        if view.slot_state != before || !is_excessive(&self.context.dir, &view) {
-            return Ok(());
+    fn slot(&self) -> Slot {
+        Slot {
+            name: self.slot_name.clone(),
+            settings: self.settings.clone(),
+            dir: self.context.dir.clone(),
+            retention: Arc::clone(&self.follower.retention),
         }
-        tracing::error!(
-            source = %self.context.source, retained = view.retained_bytes, free = view.free_bytes,
-            "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
-        );
-        self.drop_slot().await
     }
 
     /// Periodically reports on the slot and the server's settings. It does not depend on the controllers. Returns if
-    /// the slot of an asynchronous stream endangers the server and is still growing.
+    /// the slot must be replaced.
     async fn monitor(&self) {
-        let mut last_excess = None;
         let is_synchronous = self.follower.is_synchronous;
         loop {
             sleep(if is_synchronous {
@@ -290,11 +284,9 @@ impl FollowerRun<'_> {
             match ServerView::query(&self.settings, &self.slot_name).await {
                 Ok(view) => {
                     self.report_server_state(&view);
-                    let excess = is_excessive(&self.context.dir, &view).then_some(view.retained_bytes);
-                    if !is_synchronous && last_excess.is_some() && excess > last_excess {
+                    if !view.is_standby && self.slot().needs_replacement(&view) {
                         return;
                     }
-                    last_excess = excess;
                 }
                 Err(error) => {
                     self.update_report();
@@ -317,8 +309,6 @@ impl FollowerRun<'_> {
     /// Derives the current warnings and problems from the server's state, and reports them.
     fn report_server_state(&self, view: &ServerView) {
         let mut found = streaming_findings(view, &self.slot_name, self.follower.is_synchronous);
-        report_unapplied_limit(view, &mut found.warnings);
-        track_limit(&self.context.dir, view, &mut found.warnings);
         found.warnings.extend(patroni_finding(view, &self.slot_name));
         self.record_findings(found, view.retained_bytes);
     }
@@ -369,12 +359,13 @@ impl FollowerRun<'_> {
         let history = connection.history(identity.timeline).await?;
         // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
         // the journal refused this server last time, open the journal first.
+        let slot = self.slot();
         let was_refused = self.follower.saved_state.lock().is_refused;
         let early_slot_start = if was_refused {
             None
         } else {
             Some(
-                self.ensure_slot(&mut connection, view.slot_state, &identity)
+                slot.ensure(self.context, &mut connection, view, &identity)
                     .await?,
             )
         };
@@ -394,7 +385,7 @@ impl FollowerRun<'_> {
         let slot_start = match early_slot_start {
             Some(start) => start,
             None => {
-                self.ensure_slot(&mut connection, view.slot_state, &identity)
+                slot.ensure(self.context, &mut connection, view, &identity)
                     .await?
             }
         };
@@ -409,6 +400,7 @@ impl FollowerRun<'_> {
             is_synchronous,
             slot: &self.slot_name,
             slot_start,
+            temporary_slot: slot.temporary(),
             writer,
             resume,
             identity,
@@ -442,7 +434,7 @@ impl FollowerRun<'_> {
         let journal_timeline = self.context.journal_end().await?.map(|end| end.stream.0);
         if journal_timeline > Some(timeline) {
             self.follower.saved_state.lock().is_refused = true;
-            self.drop_slot().await?;
+            self.slot().release().await?;
             return Err(superseded(&self.context.source, identity.timeline));
         }
         let options = WriterOptions {
@@ -457,59 +449,12 @@ impl FollowerRun<'_> {
             Err(error) if error.kind == ErrorKind::Conflict => {
                 self.follower.saved_state.lock().is_refused = true;
                 if !matches!(slot_state, SlotState::Retains(_)) {
-                    self.drop_slot().await?;
+                    self.slot().release().await?;
                 }
                 Err(error)
             }
             opened => opened,
         }
-    }
-
-    /// Creates the slot unless a valid one exists, and returns the position from which it retains WAL.
-    async fn ensure_slot(
-        &self,
-        connection: &mut ReplicationConnection,
-        mut slot_state: SlotState,
-        identity: &ServerIdentity,
-    ) -> Result<Lsn> {
-        let expected_marker = format!("{} {}", identity.system_id, identity.timeline);
-        let marker = durable::read(&self.context.dir.join(SLOT_MARKER), SLOT_MARKER_MAX);
-        let mut marker_matches = marker.is_ok_and(|marker| marker == expected_marker.as_bytes());
-        if !matches!(slot_state, SlotState::Retains(_)) {
-            if slot_state == SlotState::Missing && marker_matches {
-                // The slot has disappeared, so the server may have run with `wal_level = minimal` in the meantime. WAL
-                // replay cannot pass such a period, so a new backup is needed.
-                tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
-                self.context.request_backup();
-            }
-            self.write_marker("")?;
-            if slot_state == SlotState::Invalid {
-                connection.drop_slot(&self.slot_name).await?;
-            }
-            marker_matches = false;
-            connection.create_slot(&self.slot_name).await?;
-            tracing::info!(source = %self.context.source, slot = self.slot_name, "created the replication slot");
-            slot_state = ServerView::query_with_fallback(&self.settings, &self.slot_name)
-                .await?
-                .slot_state;
-        }
-        let SlotState::Retains(start) = slot_state else {
-            return Err(unavailable("the new replication slot was dropped or invalidated"));
-        };
-        if !marker_matches {
-            self.write_marker(&expected_marker)?;
-        }
-        Ok(start)
-    }
-
-    async fn drop_slot(&self) -> Result<()> {
-        self.write_marker("")?;
-        drop_slot(&self.settings, &self.slot_name).await
-    }
-
-    fn write_marker(&self, text: &str) -> Result<()> {
-        let path = self.context.dir.join(SLOT_MARKER);
-        Ok(durable::write(&path, text.as_bytes(), durable::PRIVATE_FILE)?)
     }
 }
 
@@ -563,7 +508,6 @@ pub(super) async fn check(
     } = streaming_findings(&view, &slot, streaming == "sync");
     problems.extend(warnings);
     problems.extend(settings_findings(&view));
-    report_unapplied_limit(&view, &mut problems);
     problems.extend(patroni_finding(&view, &slot));
     match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,

@@ -148,7 +148,7 @@ fn start_error(program: &Program) -> impl FnOnce(std::io::Error) -> RestoreError
 fn command(program: &Program, shard: &ShardManifest, databases: u32, purpose: Purpose<'_>) -> Command {
     let account = program.account.unwrap_or(RunAs::current());
     let network = match purpose {
-        Purpose::Temporary if account.try_without_network().is_ok() => Network::None,
+        Purpose::Temporary => account.strictest_network(),
         _ => Network::Shared,
     };
     let mut command = account.command(&program.path, network);

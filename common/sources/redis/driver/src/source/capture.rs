@@ -6,7 +6,7 @@
 use super::{
     bases::{Bases, wait_for},
     data_dir::DataDir,
-    disk_save::DiskSave,
+    disk_save::{DiskSave, REVIVES_KEYS, REVIVES_KEYS_FIX},
 };
 use holdfast_core::{Fault, Result, SourceRef, fault};
 use holdfast_engine::{engine::StreamWriter, state::State};
@@ -72,6 +72,9 @@ impl Backup {
                 connection.config()?.unwrap_or_default(),
             );
             let disk_save = DiskSave::of(self.settings.method, |name| config.get(name).map(String::as_str));
+            if disk_save.as_ref().is_some_and(DiskSave::revives_keys) {
+                return Err(fault::invalid(REVIVES_KEYS).with_hint(REVIVES_KEYS_FIX));
+            }
             if topology.mode == Mode::Sentinel && self.settings.method == Method::Replication {
                 sentinel::hide(&mut connection)?;
             }
@@ -84,9 +87,7 @@ impl Backup {
                 Some(save) => save.explain(error, self.client.connect(&address).ok()),
                 None => error,
             })?);
-            notes.extend(disk_save.and_then(|save| save.note()).map(str::to_owned));
         }
-        notes.dedup();
         topology.verify_unchanged(&self.client)?;
         // Record the stream of which the snapshot is a base. A replication position is useless without a stream.
         for shard in &mut manifest.shards {

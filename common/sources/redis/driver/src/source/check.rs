@@ -3,6 +3,7 @@
 use super::{
     capture::{Backup, UNKNOWN_MIGRATION},
     data_dir::check_aof,
+    disk_save::{DiskSave, REVIVES_KEYS, REVIVES_KEYS_FIX},
     logins,
     modules::ModuleCheck,
 };
@@ -53,6 +54,10 @@ pub(super) fn run(
             );
             let fix = "set `rdbchecksum yes` and restart the server";
             findings.push(finding("rdbchecksum", why, fix));
+        }
+        let disk_save = DiskSave::of(method, |name| config.get(name).map(String::as_str));
+        if disk_save.is_some_and(|save| save.revives_keys()) {
+            findings.push(finding("repl-diskless-sync", REVIVES_KEYS, REVIVES_KEYS_FIX));
         }
         if method == Method::Aof && info.has_field_expiry() {
             let fix = "set `method: replication` in the source";

@@ -3,11 +3,19 @@
 use holdfast_core::Fault;
 use holdfast_redis::{Connection, Method, RedisError};
 
+/// Why a backup is refused if [`DiskSave::revives_keys`], and the remedy.
+pub(super) const REVIVES_KEYS: &str = "the server has no persistence, and a backup would leave a file from which it \
+    restores deleted keys at its next start";
+pub(super) const REVIVES_KEYS_FIX: &str = "set `repl-diskless-sync yes` in its configuration file and with CONFIG SET, \
+    and use `method: replication`, which is the default";
+
 /// The settings of a server that matter for a save.
 pub(super) struct DiskSave {
     has_save_points: bool,
     loads_rdb_at_start: bool,
     stops_writes_on_error: bool,
+    /// Whether a server without persistence deletes the file after the transfer.
+    deletes_file: bool,
 }
 
 impl DiskSave {
@@ -22,16 +30,13 @@ impl DiskSave {
             has_save_points: !setting("save")?.is_empty(),
             loads_rdb_at_start: setting("appendonly")? == "no",
             stops_writes_on_error: setting("stop-writes-on-bgsave-error")? == "yes",
+            deletes_file: method == Method::Replication && setting("rdb-del-sync-files") == Some("yes"),
         })
     }
 
-    /// Returns a warning if the server has no persistence. It would normally start empty, but now loads the backup's
-    /// RDB file.
-    pub fn note(&self) -> Option<&'static str> {
-        (!self.has_save_points && self.loads_rdb_at_start).then_some(
-            "the server has no persistence, but loads the RDB file of this backup at its next start, so deleted keys \
-             can return; use `method: replication` with `repl-diskless-sync yes`",
-        )
+    /// Whether the server would normally start empty, but would load the RDB file of a backup.
+    pub fn revives_keys(&self) -> bool {
+        !self.has_save_points && self.loads_rdb_at_start && !self.deletes_file
     }
 
     /// Adds the effect on the application to the error of a backup, if the failed save makes the server refuse writes.

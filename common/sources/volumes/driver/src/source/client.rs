@@ -88,6 +88,23 @@ pub(super) struct Details {
     pub is_removed_on_stop: bool,
     /// The ID or name of the container whose network it uses.
     pub network_owner: Option<String>,
+    pub endpoints: std::collections::BTreeSet<Endpoint>,
+}
+
+/// Where clients reach a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Endpoint {
+    Address(std::net::IpAddr),
+    HostPort(u16),
+}
+
+impl std::fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Address(address) => write!(f, "the address {address}"),
+            Self::HostPort(port) => write!(f, "the published port {port}"),
+        }
+    }
 }
 
 impl Volume {

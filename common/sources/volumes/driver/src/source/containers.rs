@@ -3,7 +3,7 @@
 //! bollard's types reject a whole response for one value that Docker does not have, such as Podman's health status
 //! `stopped`. A stopped container could then never be started again.
 
-use super::client::{Container, Details, Mount};
+use super::client::{Container, Details, Endpoint, Mount};
 use bollard::{ClientVersion, errors::Error as ApiError};
 use bytes::Bytes;
 use holdfast_core::escape;
@@ -11,7 +11,11 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::{Request, client::conn::http1, header::HOST, http::response::Parts};
 use hyper_util::rt::TokioIo;
 use serde::{Deserialize, de::DeserializeOwned};
-use std::{collections::BTreeMap, io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
+};
 use tokio::net::UnixStream;
 
 /// Maximum size of a response. A container takes a few kilobytes in the list.
@@ -56,6 +60,48 @@ pub(super) struct Inspection {
     state: State,
     #[serde(default)]
     host_config: HostConfig,
+    #[serde(default)]
+    network_settings: NetworkSettings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: Option<BTreeMap<String, Attachment>>,
+    ports: Option<BTreeMap<String, Option<Vec<Binding>>>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Attachment {
+    #[serde(rename = "IPAddress")]
+    ipv4: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Binding {
+    host_port: String,
+}
+
+impl NetworkSettings {
+    fn endpoints(self) -> BTreeSet<Endpoint> {
+        let attachments = self.networks.into_iter().flat_map(BTreeMap::into_values);
+        let addresses = attachments.flat_map(|attachment| [attachment.ipv4, attachment.ipv6]);
+        let bindings = self
+            .ports
+            .into_iter()
+            .flat_map(BTreeMap::into_values)
+            .flatten()
+            .flatten();
+        let ports = bindings.filter_map(|binding| binding.host_port.parse().ok().map(Endpoint::HostPort));
+        addresses
+            .filter_map(|address| address.parse().ok().map(Endpoint::Address))
+            .chain(ports)
+            .collect()
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -149,6 +195,7 @@ impl From<Inspection> for Details {
             id,
             state,
             host_config,
+            network_settings,
         }: Inspection,
     ) -> Self {
         Self {
@@ -160,6 +207,7 @@ impl From<Inspection> for Details {
             exit_status: state.exit_code,
             is_starting: state.health.is_some_and(|health| health.status == "starting"),
             is_removed_on_stop: host_config.auto_remove,
+            endpoints: network_settings.endpoints(),
             network_owner: host_config
                 .network_mode
                 .strip_prefix("container:")

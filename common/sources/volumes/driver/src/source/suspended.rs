@@ -1,7 +1,7 @@
 //! Reads data while its applications are suspended, and resumes them in every case.
 
 use super::{client::failure, pending::Pending};
-use holdfast_core::{ErrorKind, Result, fault};
+use holdfast_core::{ErrorKind, Fault, Result, fault};
 use holdfast_engine::{
     cancel::CANCEL_POLL_INTERVAL,
     engine::Outcome,
@@ -83,12 +83,18 @@ pub async fn read(
             )),
             false => error,
         });
-    match result {
-        Ok((outcome, warnings)) => Ok((outcome, [failures, warnings].concat())),
-        Err(error) if failures.is_empty() => Err(error),
-        Err(error) => Err(failure(
+    let (mut outcome, warnings) = result.map_err(|error| with_disruptions(error, &failures))?;
+    outcome.disruptions.extend(failures);
+    Ok((outcome, warnings))
+}
+
+/// Puts the effects on the applications before the error of a backup.
+pub(super) fn with_disruptions(error: Fault, disruptions: &[String]) -> Fault {
+    match disruptions {
+        [] => error,
+        _ => failure(
             error.kind,
-            format!("{}; in addition, {error}", failures.join("; ")),
-        )),
+            format!("{}; in addition, {error}", disruptions.join("; ")),
+        ),
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Suspension<'a> {
     config: &'a VolumesConfig,
     containers: &'a [Container],
     commands: Vec<(&'a ExecConfig, Details)>,
-    /// The names and states of the containers to pause or stop, the most recently started first.
+    /// The names and states of the containers to pause or stop, in that order.
     pub writers: Vec<(String, Details)>,
 }
 
@@ -105,9 +105,11 @@ impl<'a> Suspension<'a> {
         if config.quiesce == Some(Quiesce::Stop) {
             check_shared_networks(engine, &writers, containers).await?;
         }
-        // They are resumed in reverse, which is the order of their last start and usually that of their dependencies.
+        // They are resumed in reverse. Docker assigns the lowest free address, so the order of their addresses preserves
+        // them. Like the order of their starts, it is usually that of their dependencies.
         writers.sort_by_key(|(_, details)| {
-            std::cmp::Reverse(details.started_at.parse::<jiff::Timestamp>().ok())
+            let started_at = details.started_at.parse::<jiff::Timestamp>().ok();
+            std::cmp::Reverse((details.endpoints.first().copied(), started_at))
         });
         Ok(Self {
             engine,
@@ -148,6 +150,23 @@ impl<'a> Suspension<'a> {
                 .extend(warning.map_err(|error| failure(error.kind, format!("container {name}: {error}")))?);
         }
         check_cancelled().map(|()| warnings)
+    }
+
+    /// Describes each running container that has lost an address or a port since it was suspended.
+    pub async fn find_moved(&self) -> Vec<String> {
+        let mut moved = Vec::new();
+        for (name, before) in &self.writers {
+            if let Ok(Some(now)) = self.engine.inspect(&before.id).await
+                && now.is_running()
+                && let Some(lost) = before.endpoints.difference(&now.endpoints).next()
+            {
+                moved.push(format!(
+                    "container {name} lost {lost} when it was restarted for the backup; reload its clients, and give it a \
+                     fixed one or use `quiesce = \"pause\"`"
+                ));
+            }
+        }
+        moved
     }
 
     async fn run_pre(

@@ -85,7 +85,19 @@ async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
             record.around(cluster, restoring).await
         }
     };
-    State::Finished(result_view(description.unwrap_or_else(Description::of_failure)))
+    let mut description = description.unwrap_or_else(Description::of_failure);
+    let saved = match &pending.task {
+        Task::Files(prepared, _) => match &prepared.work {
+            Work::Local(restore) => restore.aside.notes(),
+            Work::Agent(_) => Vec::new(),
+        },
+        Task::Kind(restore) => restore.aside.notes(),
+        Task::KindOnAgent(..) | Task::Logs { .. } => Vec::new(),
+    };
+    description
+        .messages
+        .extend(saved.iter().map(|note| format!("note: {note}")));
+    State::Finished(result_view(description))
 }
 
 /// The state after the controller has answered the request for a job.

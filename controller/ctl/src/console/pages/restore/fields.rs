@@ -155,7 +155,11 @@ impl Fields {
             ("kube-context", &self.kube_context),
             ("repository", &self.repository),
             ("ref", &self.reference),
-            ("server-options", &self.server_options()?),
+            ("publish", &self.checked_port(&self.port, "")?),
+            (
+                "server-options",
+                &self.checked_port(&self.server_port, "--port ")?,
+            ),
         ] {
             command.option(name, value);
         }
@@ -218,12 +222,12 @@ impl Fields {
         Ok(())
     }
 
-    fn server_options(&self) -> Result<String> {
-        let (option, port) = match (self.port.trim(), self.server_port.trim()) {
-            ("", "") => return Ok(String::new()),
-            ("", port) => ("--port ", port),
-            (port, _) => ("-c port=", port),
-        };
+    /// The port with `option` before it, or nothing if the field is empty.
+    fn checked_port(&self, port: &str, option: &str) -> Result<String> {
+        let port = port.trim();
+        if port.is_empty() {
+            return Ok(String::new());
+        }
         if self.start.is_empty() || !self.agent.is_empty() {
             return Err(
                 invalid("A port applies only when the server is started on this machine.")

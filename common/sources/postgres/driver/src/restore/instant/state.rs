@@ -58,6 +58,8 @@ pub(super) struct Server {
     pub(super) major: u32,
     options: Option<String>,
     until: Until,
+    #[serde(default)]
+    network: Network,
     for_others: bool,
 }
 
@@ -91,7 +93,7 @@ impl Server {
             major: self.major,
             options: self.options.clone(),
             until: self.until,
-            network: Network::Shared,
+            network: self.network,
             for_others: self.for_others,
         }
     }
@@ -115,6 +117,7 @@ impl State {
                 major: start.major,
                 options: start.options.clone(),
                 until: start.until,
+                network: start.network,
                 for_others: start.for_others,
             }),
             trees: trees.into_iter().map(|(tree, _)| tree).collect(),

@@ -1,5 +1,5 @@
-//! Checks that this host provides what the backed-up settings require: TLS files, directories, preloaded libraries and
-//! a free port.
+//! Checks that this host provides what the backed-up settings require: TLS files, directories and preloaded
+//! libraries.
 
 use super::{owner, owner_view::OwnerView};
 use crate::restore::{
@@ -9,7 +9,6 @@ use crate::restore::{
     saved_config::{FILE_SETTINGS, MAIN_CONF},
 };
 use holdfast_core::limits::PG_SETTINGS_MAX;
-use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_postgres::{ConfigFiles, ConfigSyntax, FlatConfig, SettingsFile, is_on};
 use holdfast_process::RunAs;
 use holdfast_restore::{BlobOpener, RestoreError, RestoreOptions, Result, Snapshot};
@@ -17,17 +16,14 @@ use std::{
     cell::RefCell,
     ffi::OsString,
     fmt, io,
-    net::{Ipv4Addr, SocketAddr, TcpStream},
     os::unix::ffi::{OsStrExt as _, OsStringExt as _},
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 const AUTO_CONF: &str = "postgresql.auto.conf";
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const LOG_DIRECTORY: &str = "log_directory";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of entries that are checked in a comma-separated setting.
 const LIST_ENTRIES_MAX: usize = 64;
 /// Where installations keep their libraries, relative to the parent of `bin`.
@@ -68,16 +64,6 @@ pub fn describe_missing(files: &[MissingFile]) -> Option<String> {
             names.join(", ")
         )
     })
-}
-
-/// The socket or port that the backed-up settings specify, if another server on this host already uses it.
-pub async fn address_in_use(snapshot: &Snapshot) -> Result<Option<String>> {
-    let this = snapshot.clone();
-    let find = move |opener: &mut BlobOpener| {
-        let settings = BackedUpSettings::read(opener, &this)?;
-        Ok(occupied_address(&|name| settings.value(name)))
-    };
-    snapshot.reader().blocking(find).await
 }
 
 /// The server's settings, as they were backed up. `auto` is `postgresql.auto.conf`, which overrides `main`,
@@ -202,21 +188,6 @@ pub(crate) fn socket_directories(setting_value: SettingLookup<'_>) -> Vec<PathBu
     dirs.filter(|dir| dir.is_absolute()).collect()
 }
 
-/// The configured socket or port, if it is in use. The probe is harmless: PostgreSQL does not log a connection that is
-/// closed without a message.
-fn occupied_address(setting_value: SettingLookup<'_>) -> Option<String> {
-    let port: u16 = setting_value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
-    let mut sockets =
-        (socket_directories(setting_value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));
-    // The server removes its socket when it stops, so an existing socket is in use.
-    if let Some(socket) = sockets.find(|socket| socket.exists()) {
-        return Some(holdfast_restore::shown(socket.as_os_str().as_bytes()));
-    }
-    let local = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let uses_tcp = setting_value("listen_addresses").is_none_or(|list| !list.trim().is_empty());
-    (uses_tcp && TcpStream::connect_timeout(&local, CONNECT_TIMEOUT).is_ok()).then(|| format!("port {port}"))
-}
-
 fn default_file(setting: &str) -> &'static str {
     match setting {
         "ssl_cert_file" => "server.crt",
@@ -301,11 +272,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_and_addresses_are_checked_on_this_host() {
+    fn directories_are_checked_on_this_host() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name).display().to_string();
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = listener.local_addr().unwrap().port();
         let owner = OwnerView::of(holdfast_process::RunAs {
             uid: rustix::process::geteuid().as_raw(),
             gid: rustix::process::getegid().as_raw(),
@@ -318,13 +287,11 @@ mod tests {
                 SOCKET_DIRECTORIES => Some(format!("{}, {}, @abstract", at(""), at("absent"))),
                 "logging_collector" => Some("on".into()),
                 LOG_DIRECTORY => Some(at(logs)),
-                "port" => Some(port.to_string()),
                 _ => None,
             };
             let missing = missing_directories(&value, &owner);
             let paths: Vec<String> = missing.iter().map(|one| one.path.display().to_string()).collect();
             assert_eq!(paths, expected);
-            assert_eq!(occupied_address(&value), Some(format!("port {port}")));
         }
     }
 

@@ -10,7 +10,8 @@ use crate::restore::{
     files::failed,
     marker::{Marker, Phase},
 };
-use holdfast_restore::{Result, target_dir};
+use holdfast_fs::Disk;
+use holdfast_restore::{Result, error::io_error, target_dir};
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags},
     io::Errno,
@@ -102,9 +103,8 @@ pub(crate) fn check(sizes: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let handle = fs::open(existing, flags, Mode::empty()).map_err(failed("open", path))?;
         let device = fs::fstat(&handle).map_err(failed("inspect", path))?.st_dev;
-        let stats = fs::fstatvfs(&handle).map_err(failed("inspect", path))?;
-        // A database cannot use the blocks that are reserved for root.
-        free.push((device, stats.f_bavail.saturating_mul(stats.f_frsize)));
+        let disk = Disk::of(&handle).map_err(io_error("inspect", existing))?;
+        free.push((device, disk.usable()));
         let is_kept = replaced == Replaced::Files && dir.ends_with("pg_wal");
         let replaced_bytes = if replaced != Replaced::Nothing && existing == dir && !is_kept {
             disk_usage(&handle, device, DEPTH_MAX, replaced).map_err(failed("scan", path))?

@@ -92,14 +92,8 @@ impl ScratchServer {
         }
     }
 
-    /// Starts an empty server that can load these databases under these names. It runs with `network` where the
-    /// host permits that.
-    pub fn init(
-        job: &RestoreJob<'_>,
-        major: u32,
-        databases: &[(&Database, &str)],
-        network: Network,
-    ) -> Result<Self> {
+    /// Starts an empty server that can load these databases under these names.
+    pub fn init(job: &RestoreJob<'_>, major: u32, databases: &[(&Database, &str)]) -> Result<Self> {
         let scratch = Self::prepare(job)?;
         let bin = find_programs(major)?;
         let data = scratch.make_private_dir(DATA_DIR, NOBODY)?;
@@ -128,7 +122,7 @@ impl ScratchServer {
         let segment_size = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
         let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
         scratch.configure(major, segment_size, None, &extensions)?;
-        scratch.start(job, major, network, Until::Ready)?;
+        scratch.start(job, major, Until::Ready)?;
         Ok(scratch)
     }
 
@@ -228,7 +222,7 @@ impl ScratchServer {
         if let Some(stop) = stop {
             scratch.set_target(stop, until)?;
         }
-        let started = scratch.start(job, manifest.version, Network::None, until);
+        let started = scratch.start(job, manifest.version, until);
         scratch.is_paused = started.map_err(|error| scratch.explain(error))? == ServerState::Reading;
         if let Some(recovery_path) = restored.way {
             notes.extend(
@@ -265,7 +259,7 @@ impl ScratchServer {
         // A clean shutdown makes a restartpoint, so only the WAL since the last checkpoint is replayed again.
         running::stop(handle.as_fd(), &dir, major)?;
         self.set_target(stop, Until::Paused)?;
-        let started = self.start(job, major, Network::None, Until::Paused);
+        let started = self.start(job, major, Until::Paused);
         self.is_paused = started.map_err(|error| self.explain(error))? == ServerState::Reading;
         Ok(())
     }
@@ -437,10 +431,9 @@ impl ScratchServer {
     }
 
     /// Starts the configured server, and waits until it has paused or accepts writes.
-    fn start(&self, job: &RestoreJob<'_>, major: u32, network: Network, until: Until) -> Result<ServerState> {
-        // Fall back to the host's network if the server cannot be isolated from it.
-        let isolation = self.open_data_dir()?.owner().try_without_network();
-        let request = self.start_request(major, isolation.map_or(Network::Shared, |()| network), until);
+    fn start(&self, job: &RestoreJob<'_>, major: u32, until: Until) -> Result<ServerState> {
+        let network = self.open_data_dir()?.owner().strictest_network();
+        let request = self.start_request(major, network, until);
         let error = match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
             Ok(started) => return Ok(started.state),
             Err(error) => error,

@@ -30,11 +30,25 @@ pub(in crate::source) fn observer_settings(settings: &ServerSettings) -> ServerS
 
 impl ReplicationConnection {
     /// Like [`Self::start`], and advances the slot to `stored`, unless that is zero.
-    pub async fn start_observing(&mut self, slot: &str, leg: Leg, stored: Lsn) -> Result<()> {
+    pub async fn start_observing(&mut self, slot: Option<&str>, leg: Leg, stored: Lsn) -> Result<()> {
         let mut out = BytesMut::new();
         frontend::query(&start_command(slot, leg), &mut out).map_err(connection_error)?;
         out.extend(advance_messages(stored));
         with_timeout(self.send(&out)).await
+    }
+
+    /// Advances a slot that no other connection uses. The stream ends before the server has sent any WAL.
+    pub async fn advance_slot(&mut self, slot: &str, stored: Lsn) -> Result<()> {
+        let mut out = BytesMut::new();
+        let command = format!("START_REPLICATION SLOT {slot} PHYSICAL {stored}");
+        frontend::query(&command, &mut out).map_err(connection_error)?;
+        out.extend(advance_messages(stored));
+        frontend::copy_done(&mut out);
+        with_timeout(async {
+            self.send(&out).await?;
+            self.result(None).await.map(drop)
+        })
+        .await
     }
 
     /// Reports `received` as the write position, which completes a shutdown, and `stored` as the replay position.

@@ -5,17 +5,12 @@
 use super::slot::{ServerView, SlotState};
 use crate::source::Finding;
 use holdfast_core::{count_of, format_size};
-use holdfast_postgres::{RESTORED_SETTING, quote};
+use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION, quote};
 
-/// A slot that keeps up retains less than this many segments.
-const NORMAL_RETAINED_SEGMENTS: u64 = 2;
 /// A warning appears when the retained WAL exceeds this fraction of the free space (a quarter).
 const FREE_SPACE_DIVISOR: u64 = 4;
-/// The agent drops the slot when it retains more than this many times the free space.
-const RELEASE_FACTOR: u64 = 9;
-/// A slot that retains fewer bytes than this is never dropped: with the default `max_wal_size`, dropping it would free
-/// nothing.
-const RELEASE_MIN_BYTES: u64 = 1 << 30;
+/// Without a limit or a view of the disk, the agent drops a slot that retains more than this.
+const UNBOUNDED_BYTES_MAX: u64 = 4 << 30;
 /// The suggested slot limit in MiB when the free space is unknown.
 const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
 const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
@@ -35,7 +30,7 @@ pub(super) fn streaming_findings(view: &ServerView, slot: &str, is_synchronous: 
         found.problems.push(finding(
             RESTORED_SETTING,
             "the server is a restored copy, so it is not streamed",
-            format!("if it replaces the original, run:\nALTER SYSTEM RESET {RESTORED_SETTING};\nSELECT pg_reload_conf();"),
+            RETURN_TO_PRODUCTION,
         ));
     }
     check_retention(view, slot, &mut found);
@@ -60,40 +55,26 @@ pub(super) fn streaming_findings(view: &ServerView, slot: &str, is_synchronous: 
     found
 }
 
-/// Whether the slot is about to fill the server's disk.
-pub(super) fn is_filling_disk(view: &ServerView) -> bool {
-    view.retained_bytes > RELEASE_MIN_BYTES
-        && view
-            .free_bytes
-            .is_some_and(|free| view.retained_bytes / RELEASE_FACTOR > free)
+/// Whether the slot has grown since `last`, and is about to fill the server's disk.
+pub(super) fn is_excessive(last: &ServerView, view: &ServerView) -> bool {
+    let has_grown = view.retained_bytes > last.retained_bytes && !view.is_slot_current();
+    has_grown
+        && match view.disk.zip(last.disk) {
+            Some((disk, before)) => {
+                disk.free < before.free.min(disk.stream_reserve()) && view.retained_bytes > disk.free / 2
+            }
+            None => view.is_unbounded && view.retained_bytes > UNBOUNDED_BYTES_MAX,
+        }
 }
 
 /// Returns findings about settings that only `check` reports.
 pub(super) fn settings_findings(view: &ServerView) -> Vec<Finding> {
     let mut found = Vec::new();
-    let capacity = view
-        .free_bytes
-        .map(|free| free.saturating_add(view.retained_bytes));
-    let why = match (view.slot_limit, capacity) {
-        // `streaming_findings` reports an unbounded slot.
-        (None, _) if !view.is_unbounded => Some("it is unlimited".to_owned()),
-        (Some(limit), Some(capacity)) if limit > capacity => Some(format!(
-            "it exceeds the {} available for WAL",
-            format_size(capacity)
-        )),
-        _ => None,
-    };
-    if let Some(why) = why {
-        // Suggest half of the capacity, in MiB.
-        let suggested_mib = capacity.map_or(DEFAULT_LIMIT_MIB, |capacity| {
-            (capacity >> 21).clamp(1, i32::MAX as u64)
-        });
+    if view.needs_temporary_slot() && !view.keeps_wal {
         found.push(finding(
-            "max_slot_wal_keep_size",
-            format!(
-                "{why}: if streaming stops, the slot retains WAL until the disk is full and the server stops"
-            ),
-            alter_system("max_slot_wal_keep_size", &format!("{suggested_mib}MB")),
+            "wal_keep_size",
+            "it is 0, so a restart of the agent can interrupt point-in-time recovery until the next backup",
+            alter_system("wal_keep_size", "512MB"),
         ));
     }
     if view.lacks_archive_command {
@@ -138,12 +119,13 @@ pub(crate) fn format_finding(finding: &Finding) -> String {
 /// Reports a slot that retains a large part of the free space, or more than half of `max_slot_wal_keep_size`.
 fn check_retention(view: &ServerView, slot: &str, found: &mut Findings) {
     let retained_bytes = view.retained_bytes;
-    if retained_bytes <= NORMAL_RETAINED_SEGMENTS * u64::from(view.segment_size.bytes()) {
+    if view.is_slot_current() {
         return;
     }
     let (what, size) = (format!("slot {slot}"), format_size(retained_bytes));
     if let Some(free) = view
-        .free_bytes
+        .disk
+        .map(|disk| disk.free)
         .filter(|free| retained_bytes > free / FREE_SPACE_DIVISOR)
     {
         let list = if retained_bytes > free {
@@ -154,10 +136,10 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Findings) {
         list.push(finding(
             &what,
             format!(
-                "it retains {size} of WAL, and {} are free; the server stops when its disk is full",
+                "it retains {size} of WAL, and {} are free; the agent drops it before the disk is full, which leaves a gap",
                 format_size(free)
             ),
-            "resume streaming, free disk space, or lower max_slot_wal_keep_size",
+            "resume streaming, or free disk space",
         ));
     }
     if let Some(limit) = view.slot_limit.filter(|limit| retained_bytes > limit / 2) {
@@ -237,6 +219,14 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
+    #[allow(clippy::unnecessary_wraps, reason = "the type of the field")]
+    fn disk(free: u64) -> Option<holdfast_fs::Disk> {
+        Some(holdfast_fs::Disk {
+            total: 200 * GIB,
+            free,
+        })
+    }
+
     fn healthy() -> ServerView {
         ServerView {
             is_standby: false,
@@ -246,7 +236,10 @@ mod tests {
             slot_state: SlotState::Retains(Lsn(1)),
             retained_bytes: 100,
             slot_limit: Some(50 * GIB),
-            free_bytes: Some(100 * GIB),
+            disk: disk(100 * GIB),
+            is_local: true,
+            keeps_wal: false,
+            started_at: None,
             standby_names: StandbyNames::parse("agent"),
             synchronous_commit: "on".into(),
             async_commit_overrides: 0,
@@ -263,15 +256,15 @@ mod tests {
         let cases: [(Change, usize, usize); 13] = [
             (|_| {}, 0, 0),
             (|view| view.sync_state = None, 0, 0),
-            (|view| view.free_bytes = Some(0), 0, 0),
+            (|view| view.disk = disk(0), 0, 0),
             (|view| view.retained_bytes = 20 * GIB, 0, 0),
             (
-                |view| (view.retained_bytes, view.free_bytes) = (GIB, Some(3 * GIB)),
+                |view| (view.retained_bytes, view.disk) = (GIB, disk(3 * GIB)),
                 1,
                 0,
             ),
             (
-                |view| (view.retained_bytes, view.free_bytes) = (2 * GIB, Some(GIB)),
+                |view| (view.retained_bytes, view.disk) = (2 * GIB, disk(GIB)),
                 0,
                 1,
             ),
@@ -307,19 +300,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_large_slot_on_a_nearly_full_disk_is_released() {
-        for (retained_bytes, free_bytes, is_released) in [
-            (10 * GIB, Some(GIB), true),
-            (8 * GIB, Some(GIB), false),
-            (10 * GIB, None, false),
-            (GIB, Some(0), false),
+    fn only_a_growing_slot_on_a_nearly_full_disk_is_released() {
+        let view = |retained_bytes, free| ServerView {
+            retained_bytes,
+            disk: disk(free),
+            ..healthy()
+        };
+        for (last, now, is_released) in [
+            (view(GIB, 5 * GIB), view(3 * GIB, 3 * GIB), true),
+            (view(50 * GIB, 9 * GIB), view(53 * GIB, 6 * GIB), false),
+            (view(GIB / 2, 5 * GIB), view(GIB, 4 * GIB), false),
+            (view(5 * GIB, 4 * GIB), view(4 * GIB, 3 * GIB), false),
+            (view(3 * GIB, 3 * GIB), view(4 * GIB, 3 * GIB), false),
         ] {
-            let view = ServerView {
-                retained_bytes,
-                free_bytes,
-                ..healthy()
-            };
-            assert_eq!(is_filling_disk(&view), is_released, "{view:?}");
+            assert_eq!(is_excessive(&last, &now), is_released, "{now:?}");
         }
     }
 
@@ -330,14 +324,15 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_limit_must_fit_the_disk() {
+    fn a_slot_is_temporary_unless_its_limit_fits_the_disk() {
         assert!(settings_findings(&healthy()).is_empty());
         for slot_limit in [None, Some(200 * GIB)] {
             let view = ServerView {
                 slot_limit,
                 ..healthy()
             };
-            assert!(settings_findings(&view)[0].fix.contains("'51200MB'"));
+            assert!(view.needs_temporary_slot());
+            assert_eq!(settings_findings(&view)[0].what, "wal_keep_size");
         }
     }
 }

@@ -6,11 +6,11 @@
 //! for example while the real primary restarts.
 
 use crate::{
-    config::{ClusterConfig, ServerSettings},
+    config::ServerSettings,
     source::{connection::failure, node},
 };
 use holdfast_core::{ErrorKind, Result, StreamRange, UnixMillis};
-use holdfast_engine::{follow::FollowerContext, state::member_password_file};
+use holdfast_engine::follow::FollowerContext;
 use holdfast_net::durable;
 use holdfast_postgres::TimelineHistory;
 use holdfast_proto::{node_role, v1::DatabaseNode};
@@ -32,18 +32,6 @@ const COPY_MARKER: &str = "copy";
 /// The file that records whether the server had standbys of its own while it was a standby.
 const CASCADE_MARKER: &str = "cascade";
 const SMALL_FILE_MAX: usize = 256;
-
-/// Saves the members' password, if `protect` ran before this host had the keys from which it is derived.
-pub(super) fn save_password(context: &FollowerContext, section: &ClusterConfig) -> Result<()> {
-    let file = member_password_file(context.state.dir(), &context.source);
-    if section.password_file.as_ref() == Some(&file) {
-        let password = context.state.member_password(&context.source);
-        if !durable::read(&file, SMALL_FILE_MAX).is_ok_and(|saved| saved == password.as_bytes()) {
-            durable::write(&file, password.as_bytes(), durable::PRIVATE_FILE)?;
-        }
-    }
-    Ok(())
-}
 
 /// Reports on the server until the run ends, and at least once.
 pub(super) async fn report(context: FollowerContext, settings: ServerSettings, has_members: bool) {

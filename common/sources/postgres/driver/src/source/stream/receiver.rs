@@ -8,7 +8,10 @@
 //! The controllers *acknowledge* WAL to the agent, which then *confirms* it to the server in a status update. An
 //! asynchronous stream is an observer (`connection/observer.rs`), so its confirmations release no commits.
 
-use super::{archiver::Archiver, pacing::Pacing, segment_file::SegmentFile, withheld::Withheld};
+use super::{
+    archiver::Archiver, pacing::Pacing, segment_file::SegmentFile, temporary_slot::TemporarySlot,
+    withheld::Withheld,
+};
 use crate::source::connection::{ReplicationConnection, failure, server_error, unavailable};
 use holdfast_core::{
     Clock as _, ErrorKind, Fault, Result, SourceRef, StreamId, StreamPosition, SystemClock, UnixMillis, fault,
@@ -107,6 +110,7 @@ pub(super) struct Receiver<'a> {
     /// When the last status update was sent.
     pub last_reply: Instant,
     pub slot: &'a str,
+    pub temporary_slot: Option<&'a TemporarySlot>,
     pub is_synchronous: bool,
     /// When the stream last started or had no backlog; `None` while it is ending in order to restart.
     pub current_at: Option<Instant>,
@@ -155,11 +159,12 @@ impl Receiver<'_> {
             self.progress.reportable(),
         );
         self.current_at = Some(Instant::now());
+        let slot = self.temporary_slot.is_none().then_some(self.slot);
         if self.is_synchronous {
-            return self.connection.start(self.slot, leg).await;
+            return self.connection.start(slot, leg).await;
         }
         self.progress.slot_start = self.progress.slot_start.max(stored);
-        self.connection.start_observing(self.slot, leg, stored).await
+        self.connection.start_observing(slot, leg, stored).await
     }
 
     /// Begins to restart an asynchronous stream if its slot retains a stored segment.
@@ -510,6 +515,7 @@ impl Receiver<'_> {
     /// Sends a status update, unless the stream is ending.
     async fn send_status(&mut self, wants_reply: bool) -> Result<()> {
         let (received, confirmed) = (self.file.end(), self.progress.reportable());
+        self.temporary_slot.inspect(|slot| slot.advance(confirmed));
         self.last_reply = Instant::now();
         self.has_wal_since_request &= !wants_reply;
         match self.current_at {

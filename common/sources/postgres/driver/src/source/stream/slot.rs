@@ -13,6 +13,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault};
 use holdfast_engine::{blocking::blocking, setup::protect::record::login_name};
+use holdfast_fs::Disk;
 use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
 use std::{
     io,
@@ -22,6 +23,8 @@ use std::{
 };
 use tokio_postgres::Row;
 
+/// A slot that keeps up retains at most this many segments.
+const CURRENT_SEGMENTS_MAX: u64 = 2;
 /// Timeout for a query, including the login.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a query when a replication connection is available as a fallback.
@@ -63,8 +66,14 @@ pub(super) struct ServerView {
     pub retained_bytes: u64,
     /// `max_slot_wal_keep_size` in bytes, if it is set.
     pub slot_limit: Option<u64>,
-    /// Free bytes on the file system of `pg_wal`, if the agent can see it.
-    pub free_bytes: Option<u64>,
+    /// The file system of `pg_wal`, if the agent can see it.
+    pub disk: Option<Disk>,
+    /// Whether the server runs on this host, outside a container.
+    pub is_local: bool,
+    /// Whether `wal_keep_size` retains WAL without a slot.
+    pub keeps_wal: bool,
+    /// When the server was started, as text.
+    pub started_at: Option<String>,
     /// Whether neither `max_slot_wal_keep_size` nor the agent, which cannot see the free space, bounds the slot.
     pub is_unbounded: bool,
     pub standby_names: StandbyNames,
@@ -80,6 +89,19 @@ pub(super) struct ServerView {
 }
 
 impl ServerView {
+    /// Whether a permanent slot could fill the disk of a local server while the agent is stopped.
+    pub fn needs_temporary_slot(&self) -> bool {
+        let capacity = self
+            .disk
+            .map_or(u64::MAX, |disk| disk.free.saturating_add(self.retained_bytes));
+        self.is_local && self.slot_limit.is_none_or(|limit| limit > capacity)
+    }
+
+    /// Whether the slot retains no more WAL than that of a stream that keeps up.
+    pub fn is_slot_current(&self) -> bool {
+        self.retained_bytes <= CURRENT_SEGMENTS_MAX * u64::from(self.segment_size.bytes())
+    }
+
     /// Queries the server in a session that is closed at once, because an open session would block a smart shutdown.
     pub async fn query(settings: &ServerSettings, slot: &str) -> Result<Self> {
         Self::from_row(
@@ -135,7 +157,7 @@ impl ServerView {
         } else {
             query_slot_state(settings, slot).await?
         };
-        let free_bytes = free_space(data_directory.clone(), &settings.files, slot).await;
+        let disk = wal_disk(data_directory.clone(), &settings.files, slot).await;
         let slot_limit = parse_limit(&connection.show("max_slot_wal_keep_size").await?);
         let wal_end = connection.identify().await?.position;
         Ok(Self {
@@ -147,8 +169,11 @@ impl ServerView {
                 _ => 0,
             },
             slot_limit,
-            free_bytes,
-            is_unbounded: is_space_unknown(&settings.files, slot_state != SlotState::Missing, free_bytes)
+            disk,
+            is_local: !settings.files.is_isolated(),
+            keeps_wal: connection.show("wal_keep_size").await? != "0",
+            started_at: None,
+            is_unbounded: is_space_unknown(&settings.files, slot_state != SlotState::Missing, disk)
                 && slot_limit.is_none(),
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
@@ -177,9 +202,11 @@ impl ServerView {
              WHERE setting ~* '^synchronous_commit=(off|local|false|no|0)$'), r.sync_state, \
              current_setting('archive_mode') <> 'off' AND current_setting('archive_command') = '' \
              AND coalesce(current_setting('archive_library', true), '') = '', \
-             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on' \
+             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on', current_setting('wal_keep_size') <> '0', \
+             extract(epoch FROM pg_postmaster_start_time())::text \
              FROM (SELECT) AS server LEFT JOIN pg_replication_slots s ON s.slot_name = '{slot}' \
-             LEFT JOIN pg_stat_replication r ON r.pid = s.active_pid"
+             LEFT JOIN pg_stat_replication r ON CASE WHEN s.temporary THEN r.application_name = '{slot}' \
+             ELSE r.pid = s.active_pid END LIMIT 1"
         )
     }
 
@@ -189,10 +216,9 @@ impl ServerView {
             Ok::<_, Fault>(number.and_then(|number| u64::try_from(number).ok()))
         };
         let data_directory = files.data_dir(Path::new(column::<&str>(row, 1)?));
-        let free_bytes = free_space(data_directory.clone(), files, slot).await;
+        let disk = wal_disk(data_directory.clone(), files, slot).await;
         Ok(Self {
-            is_unbounded: is_space_unknown(files, column(row, 3)?, free_bytes)
-                && unsigned_column(6)?.is_none(),
+            is_unbounded: is_space_unknown(files, column(row, 3)?, disk) && unsigned_column(6)?.is_none(),
             is_standby: column(row, 0)?,
             data_directory,
             segment_size: SegmentSize::from_setting(column(row, 2)?)?,
@@ -203,7 +229,10 @@ impl ServerView {
             },
             retained_bytes: unsigned_column(5)?.unwrap_or(0),
             slot_limit: unsigned_column(6)?,
-            free_bytes,
+            disk,
+            is_local: !files.is_isolated(),
+            keeps_wal: column(row, 13)?,
+            started_at: column(row, 14)?,
             standby_names: StandbyNames::parse(column(row, 7)?),
             synchronous_commit: column(row, 8)?,
             async_commit_overrides: unsigned_column(9)?.unwrap_or(0),
@@ -229,24 +258,23 @@ fn parse_limit(shown: &str) -> Option<u64> {
 }
 
 /// Whether the agent cannot watch the server's disk. A mapped directory can be judged only once the slot exists.
-fn is_space_unknown(files: &ServerFiles, has_slot: bool, free_bytes: Option<u64>) -> bool {
+fn is_space_unknown(files: &ServerFiles, has_slot: bool, disk: Option<Disk>) -> bool {
     match files {
         ServerFiles::AsReported => false,
-        ServerFiles::Mapped(_) => has_slot && free_bytes.is_none(),
+        ServerFiles::Mapped(_) => has_slot && disk.is_none(),
         ServerFiles::Inaccessible => true,
     }
 }
 
-/// The free space for WAL. A mapped directory counts only if it holds the slot, because the space of another server's
+/// The file system of the WAL. A mapped directory counts only if it holds the slot, because the space of another server's
 /// disk must not decide when the slot is dropped.
-async fn free_space(data_directory: Option<PathBuf>, files: &ServerFiles, slot: &str) -> Option<u64> {
+async fn wal_disk(data_directory: Option<PathBuf>, files: &ServerFiles, slot: &str) -> Option<Disk> {
     let (dir, is_mapped, slot) = (data_directory?, files.is_isolated(), slot.to_owned());
     let space = tokio::task::spawn_blocking(move || {
         let is_own = !is_mapped || mapping::check_slot(&dir, &slot).is_ok();
-        rustix::fs::statvfs(dir.join("pg_wal")).ok().filter(|_| is_own)
+        Disk::at(&dir.join("pg_wal")).ok().filter(|_| is_own)
     });
-    let space = space.await.ok().flatten()?;
-    Some(space.f_bavail.saturating_mul(space.f_frsize))
+    space.await.ok().flatten()
 }
 
 /// Queries a slot's state in a WAL sender, for servers that lack `READ_REPLICATION_SLOT` and whose files the agent cannot

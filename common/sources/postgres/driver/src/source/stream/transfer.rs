@@ -9,6 +9,7 @@ use super::{
     pacing::Pacing,
     receiver::{EndReason, Overlap, Progress, Receiver, diverged},
     segment_file::SegmentFile,
+    temporary_slot::TemporarySlot,
 };
 use crate::{
     config::ServerSettings,
@@ -52,6 +53,8 @@ pub(super) struct Transfer<'a> {
     pub is_synchronous: bool,
     /// The slot retains the WAL from here on.
     pub slot_start: Lsn,
+    /// Set if another connection holds the slot.
+    pub temporary_slot: Option<TemporarySlot>,
     pub writer: StreamWriter,
     /// Where the journal's stream ends, or `None` if nothing was streamed yet.
     pub resume: Option<Resume>,
@@ -95,6 +98,7 @@ impl Transfer<'_> {
                 wal_dir: self.wal_dir.as_deref(),
                 last_reply: Instant::now(),
                 slot: self.slot,
+                temporary_slot: self.temporary_slot.as_ref(),
                 is_synchronous: self.is_synchronous,
                 current_at: None,
                 archiver: Archiver::default(),

@@ -20,6 +20,7 @@ use holdfast_core::{
 };
 #[cfg(test)]
 use holdfast_engine::journal::Sealing;
+use holdfast_fs::Disk;
 use holdfast_repo::VaultKeys;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -42,8 +43,6 @@ const UNFINISHED_SUFFIX: &str = ".unfinished";
 /// Maximum number of files in a spool, which bounds memory use and the work at startup. With 16 MiB segments, this is
 /// 128 GiB of WAL.
 const FILES_MAX: usize = 8192;
-/// Space that is left free on the file system, which also holds the agent's state and often the server's data.
-const FREE_MIN: u64 = 64 << 20;
 /// Number of read failures after which a file counts as damaged. With the backoff between upload attempts, this takes
 /// ten minutes of disk errors.
 pub(super) const READ_FAILURES_MAX: u32 = 120;
@@ -226,8 +225,7 @@ impl Spool {
         let needed = spooled_size_max(len).saturating_add(pending_bytes);
         let is_full = usage.bytes.saturating_add(needed) > self.limit
             || usage.files + pending_files >= FILES_MAX as u64;
-        let stat = rustix::fs::statvfs(&self.dir).map_err(fault::io_at("inspect", &self.dir))?;
-        let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+        let disk = Disk::at(&self.dir).map_err(fault::io_at("inspect", &self.dir))?;
         let reason = if is_full {
             format!(
                 "it holds {}, {} of {} MiB",
@@ -235,8 +233,8 @@ impl Spool {
                 usage.bytes >> 20,
                 self.limit >> 20
             )
-        } else if free < FREE_MIN.saturating_add(needed) {
-            format!("only {} MiB are free on its disk", free >> 20)
+        } else if disk.free < disk.stream_reserve().saturating_add(needed) {
+            format!("only {} MiB are free on its disk", disk.free >> 20)
         } else {
             return Ok(());
         };
