@@ -222,7 +222,7 @@ test_total_loss() {
     refused "holdfastctl takeover" run holdfast-enroll
     ctl takeover --from /var/lib/holdfast-store --kit /var/lib/holdfast-kit/old-kit.txt
     ctl restore --group shop --consistent --dry-run --no-space-check --to /tmp/shop
-    ctl restore shop/db --to /restore/db
+    ctl restore shop/db --to /restore/db --production
     # A server in another container can have a process ID that does not exist in this one.
     echo 99999 >"$(volume shop_db)/postmaster.pid"
     refused "a server is using that directory" ctl restore shop/db --to /restore/db --in-place --yes
@@ -231,8 +231,6 @@ test_total_loss() {
     ctl restore shop/uploads --to /restore/uploads --strip-prefix /srv/uploads
     compose up --detach db cache
     wait_for prints f sql "SELECT pg_is_in_recovery()"
-    podman exec --interactive shop-db-1 psql -v ON_ERROR_STOP=1 -U postgres <return-to-production.sql
-    compose restart db
     wait_for prints "$expected" fingerprint
     run holdfast-enroll enroll shop --replace
 

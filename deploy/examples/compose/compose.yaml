@@ -117,10 +117,14 @@ services:
     profiles: [tools]
     entrypoint: [tini, --, holdfastctl]
     command: [status]
+    environment:
+      # An in-place restore saves the files that it replaces below this directory.
+      XDG_STATE_HOME: /var/lib/holdfast-replaced
     tmpfs: [/tmp]
     volumes:
       # Undo and table restores copy a whole database here. The volume is anonymous, so that `run --rm` deletes it.
       - /var/tmp
+      - holdfast-replaced:/var/lib/holdfast-replaced
       - holdfast-admin:/var/lib/holdfast-admin
       - *store
       - *kit
@@ -141,3 +145,4 @@ volumes:
   holdfast-tokens:
   holdfast-agent:
   holdfast-scratch:
+  holdfast-replaced:
