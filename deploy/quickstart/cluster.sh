@@ -25,8 +25,8 @@ pg() {
     if [ "$(id -u)" = 0 ]; then (cd / && runuser -u postgres -- "$program" "$@"); else "$program" "$@"; fi
 }
 
-# sql PORT STATEMENTS
-sql() { pg psql -XAtq -v ON_ERROR_STOP=1 -h "$servers" -p "$1" -U postgres -d postgres -c "$2"; }
+# sql PORT STATEMENTS [SOCKET_DIRECTORY]
+sql() { pg psql -XAtq -v ON_ERROR_STOP=1 -h "${3:-$servers}" -p "$1" -U postgres -d postgres -c "$2"; }
 
 # redis NAME ARGUMENTS…
 redis() { "$redis_cli" -s "$servers/$1.sock" "${@:2}"; }
@@ -93,7 +93,8 @@ start_sources() {
     install -m 755 "$base/bin/holdfast-agent" "$servers"
     if [ "$(id -u)" = 0 ]; then chown postgres: "$servers"; fi
     make_scratch "${repo:?}/docs"
-    quietly pg initdb -D "$servers/postgres" -U postgres --auth=trust --data-checksums --locale=C
+    # Every local user can reach the published port of the copy, so TCP logins need a password.
+    quietly pg initdb -D "$servers/postgres" -U postgres --auth-local=trust --auth-host=scram-sha-256 --data-checksums --locale=C
     cat >>"$servers/postgres/postgresql.conf" <<CONF
 listen_addresses = ''
 port = 5432
@@ -156,13 +157,14 @@ restore_and_compare() {
     local keys="local keys, sum = redis.call('keys', '*'), ''; table.sort(keys)
         for _, key in ipairs(keys) do sum = redis.sha1hex(sum .. key .. redis.call('get', key)) end
         return #keys .. ' keys, checksum ' .. sum"
-    local expected actual
+    local expected actual port
     quietly ctl restore local/files --to "$base/restored"
     compare_dirs files "$base/scratch" "$(restored_path "$base/restored" "$base/scratch")"
 
-    PATH=$pg_bin:$PATH quietly ctl restore local/postgres --to "$servers/postgres-restored" --start --server-options '-c port=5433'
+    port=$(free_port)
+    PATH=$pg_bin:$PATH quietly ctl restore local/postgres --to "$servers/postgres-restored" --start --publish "$port"
     expected=$(sql 5432 "$rows")
-    actual=$(sql 5433 "$rows")
+    actual=$(sql "$port" "$rows" "$servers/postgres-restored")
     compare_values PostgreSQL "$expected" "$actual"
 
     quietly ctl restore local/redis --to "$servers/redis-restored"
