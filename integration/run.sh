@@ -18,7 +18,7 @@ Modes, of which one can be given:
   --lint        check format, lints, the manual and lock files, and run cargo-deny if it is installed
   --long        run --all with cargo-deny and with long counts (HOLDFAST_LONG=1), then test PostgreSQL 13 to 19,
                 MariaDB, Redis 8, Valkey 9, Gitea, Fossil, Kubernetes, Rotel, SeaweedFS, rclone, Garage, Ceph, ProFTPD,
-                Podman volumes, the container image, the Helm chart, and the console in Chromium and behind oauth2-proxy;
+                Docker and Podman, the container image, the Helm chart, and the console in Chromium and behind oauth2-proxy;
                 needs root, micromamba and npm
   --prepare     install the tools of the tests while building them, and run nothing
   --bench       benchmark against restic, borg, rustic, rsync, cp and tar|zstd

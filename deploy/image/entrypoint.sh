@@ -134,7 +134,7 @@ init() {
     fi
     publish_cluster
     log "created the cluster. $KIT decrypts every backup, and is written only once: store it offline in two places," \
-        "then delete it"
+        "paste one copy into \`holdfastctl key confirm-kit -\`, then delete it"
 }
 
 controller() {

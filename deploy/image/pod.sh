@@ -176,6 +176,7 @@ delete_kit() {
     [ -e $READY ] || fail "the setup has not finished, and needs the recovery kit; see this Pod's log"
     [ -e $KIT ] || fail "the recovery kit has already been deleted"
     cmp --silent - $KIT || fail "standard input differs from the recovery kit; pass your saved copy with \`kubectl exec -i\`"
+    holdfastctl key confirm-kit - <$KIT
     rm $KIT
     sync $CLUSTER
     log "deleted the recovery kit; your copy is now the only one"

@@ -237,7 +237,9 @@ test_volumes() {
         need podman podman
         need runc runc
         need busybox busybox-static
+        need dockerd docker.io
         end_to_end "volumes" --ignored volumes::
+        resumable_step "Docker" integration/docker.sh "$CARGO_TARGET_DIR/debug"
     else
         not_tested "volumes" "that needs root"
     fi

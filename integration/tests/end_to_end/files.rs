@@ -7,6 +7,7 @@ mod metadata;
 mod mount;
 #[cfg(debug_assertions)]
 mod on_change;
+mod replaced;
 mod restore_in_place;
 mod round_trip;
 mod secrets;

@@ -6,6 +6,7 @@ pub(crate) mod audit_log;
 #[cfg(debug_assertions)]
 mod certificate_renewal;
 mod compromised_controller;
+mod custody;
 mod file_modes;
 mod key_rotation;
 mod restored_privileges;

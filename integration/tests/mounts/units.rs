@@ -29,6 +29,11 @@ fn readme_transcript_works() {
     run_script("readme.sh");
 }
 
+#[test]
+fn a_database_outlives_the_space_for_its_backups() {
+    run_script("small-disk.sh");
+}
+
 fn run_script(name: &str) {
     let mut command = Command::new(format!("{}/{name}", env!("CARGO_MANIFEST_DIR")));
     command.arg(Binaries::find().dir());

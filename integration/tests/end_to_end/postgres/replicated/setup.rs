@@ -156,6 +156,37 @@ fn a_host_with_its_own_backups_is_approved_receives_new_keys_and_leaves() {
 }
 
 #[test]
+fn removing_a_member_ends_its_access_to_the_database() {
+    let base = Server::base();
+    let db1 = primary(base.path());
+    let (db2, db3) = (standby(&db1, "db2"), standby(&db1, "db3"));
+    let hosts = Hosts::start(&["db1", "db2", "db3"]);
+    let _ = hosts.protect("db1", db1.data(), "").ok();
+    for (name, server) in [("db2", &db2), ("db3", &db3)] {
+        hosts.follow_advice(&hosts.protect(name, server.data(), "").stderr);
+        hosts.await_node(name, "ready", true);
+    }
+    let password_of =
+        |name: &str| fs::read_to_string(hosts.dir(name).join("agent.d/source-postgres.password")).unwrap();
+    let role = db1.query("SELECT rolname FROM pg_roles WHERE rolname LIKE 'holdfast%'");
+    let logs_in = |password: &str| {
+        let mut psql = db1.client("psql");
+        psql.env("PGPASSWORD", password)
+            .args(["-Xw", "-U", &role, "-c", "SELECT"]);
+        psql.output().unwrap().status.success()
+    };
+    let old = password_of("db3");
+    assert!(logs_in(&old));
+
+    let _ = hosts.ctl(&format!("agent remove-member {SOURCE} db3")).ok();
+    wait::until("the new password", || (password_of("db2") != old).then_some(()));
+    assert!(logs_in(&password_of("db2")) && !logs_in(&password_of("db3")));
+    hosts.await_protected(SOURCE, "db1");
+    hosts.await_node("db2", "ready", true);
+    assert_eq!(hosts.back_up(SOURCE), "db1");
+}
+
+#[test]
 fn the_standbys_can_be_protected_before_their_primary() {
     let base = Server::base();
     let mut db1 = primary(base.path());

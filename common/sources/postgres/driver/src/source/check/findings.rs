@@ -247,7 +247,7 @@ fn check_recovery_settings(facts: &Facts, found: &mut FindingList) {
         found.add(
             "max_worker_processes",
             "it remains 0 from a restore: scheduled jobs, subscriptions and parallel queries do not run",
-            "follow \"Return to production\" in docs/sources/postgresql-restore.md, and restart the server",
+            "ALTER SYSTEM RESET max_worker_processes;\nIt takes effect at the next restart.",
         );
     }
     // The setting matters only in a replicated cluster: this server is a standby, or has slots besides the agent's own.
