@@ -80,7 +80,7 @@ wait_until_stored() {
             sql "$1" 'SELECT pg_switch_wal()' >/dev/null
             wait_until is_true "$1" "count(*) = 0 FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'"
             ;;
-        holdfast) wait_until is_true "$1" "replay_lsn >= '$(sql "$1" 'SELECT pg_current_wal_flush_lsn()')' FROM pg_stat_replication" ;;
+        holdfast) wait_until is_true "$1" "replay_lsn >= '$(sql "$1" 'SELECT pg_current_wal_flush_lsn()')' FROM pg_stat_replication WHERE state = 'streaming'" ;;
     esac
 }
 
@@ -153,7 +153,7 @@ measure_recovery_point() {
     load holdfast "$SHORT_RUN" >/dev/null &
     sleep 3
     record 'holdfast: longest delay of the stream under full load, ms' "$(
-        printf 'SELECT extract(epoch FROM replay_lag) * 1000 FROM pg_stat_replication, pg_sleep(0.1);\n%.0s' $(seq $((SHORT_RUN * 7))) |
+        printf 'SELECT extract(epoch FROM replay_lag) * 1000 FROM pg_stat_replication, pg_sleep(0.1) WHERE replay_lsn IS NOT NULL;\n%.0s' $(seq $((SHORT_RUN * 7))) |
             as_postgres "$PROGRAMS/psql" -XAtq -p "${PORTS[holdfast]}" | sort -g | tail -n 1
     )"
     wait $!

@@ -317,7 +317,7 @@ impl BackupRun<'_> {
                     if !outcome.kits.is_empty() {
                         let kits = holdfast_core::count_of(outcome.kits.len() as u64, "file");
                         notes.push(format!(
-                            "skipped {kits} with a recovery kit, which no backup may contain"
+                            "skipped {kits} with a recovery kit or an administrator's keys, which no backup may contain"
                         ));
                     }
                     notes.extend(changed_files_note(

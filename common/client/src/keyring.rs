@@ -211,10 +211,15 @@ impl Context {
 
     /// Fails unless this context can read a vault's newest backups. A user who was given no keys for the vault passes.
     pub fn check_keys(&self, vault: &VaultRow) -> Result<()> {
-        if self.is_user() && self.keys(vault.id)?.is_none() {
+        if self.lacks_keys(vault.id)? {
             return Ok(());
         }
         self.current_keys(vault).map(drop)
+    }
+
+    /// Whether checks must do without a vault's keys: they are locked, or this user was not given them.
+    pub fn lacks_keys(&self, vault: VaultId) -> Result<bool> {
+        Ok(self.secrets.get().is_none() || (self.is_user() && self.keys(vault)?.is_none()))
     }
 
     /// Fails if the vault's newest key object has a valid signature from a key that this context does not trust.

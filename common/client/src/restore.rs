@@ -132,6 +132,7 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
             let changes = Changes::of_wal(recover_to.as_ref(), &request.recovery);
             let resolved = Resolved {
                 changes_database: backup.is_some() && request.files.in_place,
+                overwrites_rows: backup.is_some() && request.files.in_place && !changes.reach_the_end(),
                 ..Resolved::new(&snapshot, Some(agent), directory(&request.to), changes).await
             };
             (Work::Agent(Box::new(restore)), backup, resolved)

@@ -407,7 +407,7 @@ fn postgres_restore_is_refused_without_enough_space() {
     // With `--no-space-check`, the restore fails later, and can be resumed once there is space.
     assert_ne!(restore(&["--no-space-check"]).code, 0);
     disk.resize(512);
-    let _ = restore(&["--in-place"]).ok();
+    let _ = restore(&["--in-place", "--yes"]).ok();
     assert!(to.join("global/pg_control").exists());
     fixture.server.stop();
 }

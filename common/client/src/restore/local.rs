@@ -97,6 +97,7 @@ impl LocalRestore {
         let changes = Changes::of_wal(recover_to.as_ref(), recovery);
         let resolved = Resolved {
             changes_database: backup.is_some() && files.in_place,
+            overwrites_rows: backup.is_some() && files.in_place && !changes.reach_the_end(),
             ..Resolved::new(&snapshot, None, directory(&target), changes).await
         };
         Ok(Self {

@@ -68,6 +68,11 @@ impl<'c> Changes<'c> {
         recover_to.map_or(Self::None, |recover_to| Self::Wal(recover_to, options))
     }
 
+    /// Whether the restored cluster has every commit that is known.
+    pub fn reach_the_end(self) -> bool {
+        matches!(self, Self::Wal(to, _) if to.recovery.target == RecoveryTarget::Latest)
+    }
+
     /// Where the replay stops; `None` for the end of the snapshot.
     async fn end(self, snapshot: &Snapshot) -> Option<Point> {
         Some(match self {

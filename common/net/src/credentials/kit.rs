@@ -14,6 +14,7 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_core::{ClusterId, Name};
+use memchr::memmem;
 use parse::ParsedKit;
 use rustls_pki_types::CertificateDer;
 use std::{fmt, path::Path};
@@ -185,14 +186,19 @@ impl RecoveryKit {
         durable::create(path, self.to_text().as_bytes(), durable::PRIVATE_FILE)
     }
 
-    /// Whether a file contains the secret key of a kit, even among other text.
+    /// Whether a file is a kit, or has the secret key of a kit or an administrator among other content.
     pub fn is_in(content: &[u8]) -> bool {
-        if content.len() > KIT_MAX || memchr::memmem::find(content, b"holdfast-recovery-kit").is_none() {
+        // The last label matches UTF-16 in both byte orders.
+        const LABELS: [&[u8]; 3] = [b"holdfast-recovery-kit", b"sealing-key.txt", b"r\0y\0-\0k\0i\0t"];
+        if content.len() > KIT_MAX || !LABELS.iter().any(|label| memmem::find(content, label).is_some()) {
             return false;
         }
-        let text = String::from_utf8_lossy(content);
-        text.split_whitespace()
-            .any(|word| word.parse::<SealingKey>().is_ok())
+        let text = Zeroizing::new(String::from_utf8_lossy(content).replace('\0', " "));
+        let decoded = holdfast_core::text::decode(content);
+        decoded.is_ok_and(|text| Self::from_text(&text).is_ok())
+            || text
+                .split_whitespace()
+                .any(|word| word.parse::<SealingKey>().is_ok())
     }
 
     /// Reads a kit from a file.

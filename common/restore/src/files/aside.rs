@@ -14,7 +14,7 @@ use rustix::{
 use std::{
     collections::BTreeMap,
     fs::{DirBuilder, File},
-    io,
+    io::{self, Read as _},
     os::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
         unix::{ffi::OsStrExt as _, fs::DirBuilderExt as _},
@@ -46,10 +46,16 @@ impl Aside {
     /// States where entries were saved, and how to bring them back.
     pub fn notes(&self) -> Vec<String> {
         let describe = |(tree, target): &(PathBuf, String)| {
+            let mut obstacles = Vec::new();
+            find_obstacles(tree, Path::new(target), &mut obstacles);
+            let removal = match obstacles.is_empty() {
+                true => String::new(),
+                false => format!("rm -rf {} && ", obstacles.join(" ")),
+            };
             let tree = shell::word(&tree.to_string_lossy());
             format!(
-                "the replaced and deleted files are saved in {tree} until you delete it. To bring them back: cp -a \
-                 --remove-destination {tree}/. {}",
+                "the replaced and deleted files are saved in {tree} until you delete it. To bring them back: {removal}cp \
+                 -a --remove-destination {tree}/. {}",
                 shell::word(target)
             )
         };
@@ -87,6 +93,32 @@ impl Aside {
             )
         })
     }
+}
+
+/// Lists, as shell words, the restored entries that `cp` cannot replace: a directory where a file was, and the reverse. The
+/// later side files of a SQLite database would corrupt the saved one.
+fn find_obstacles(saved: &Path, target: &Path, obstacles: &mut Vec<String>) {
+    for entry in saved.read_dir().into_iter().flatten().flatten() {
+        let restored = target.join(entry.file_name());
+        let was_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        match restored.symlink_metadata().map(|found| found.is_dir()) {
+            Ok(is_dir) if is_dir != was_dir => obstacles.push(shell::word(&restored.to_string_lossy())),
+            Ok(true) => find_obstacles(&entry.path(), &restored, obstacles),
+            _ if is_sqlite(&entry) => {
+                let side_files =
+                    ["-wal", "-shm", "-journal"].map(|suffix| format!("{}{suffix}", restored.display()));
+                obstacles.extend(side_files.iter().map(|file| shell::word(file)));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_sqlite(entry: &std::fs::DirEntry) -> bool {
+    let mut header = [0; 16];
+    entry.file_type().is_ok_and(|kind| kind.is_file())
+        && File::open(entry.path()).is_ok_and(|mut file| file.read_exact(&mut header).is_ok())
+        && header == crate::sqlite::HEADER
 }
 
 /// Saves the entries of one target.

@@ -289,7 +289,7 @@ async fn check_agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             checks.fail(&subject, "not connected", &next);
             continue;
         }
-        if cluster.context.is_user() && cluster.context.keys(agent.vault)?.is_none() {
+        if cluster.context.lacks_keys(agent.vault)? {
             checks.pass(
                 &subject,
                 "connected; its keys cannot be checked without the vault's keys",

@@ -79,7 +79,7 @@ impl Bench {
                 let snapshot = format!("{}@latest", archiving::SOURCE);
                 command.args(["restore", &snapshot, "--to"]).arg(dir);
                 if to == Destination::Damaged {
-                    command.arg("--in-place");
+                    command.args(["--in-place", "--yes"]);
                 }
                 Some(command)
             }

@@ -11,11 +11,20 @@ fn with_newer_work() -> (Cluster, PathBuf) {
     let root = cluster.dir().join("site");
     fs::create_dir_all(root.join("pages")).unwrap();
     fs::write(root.join("pages/changed"), "old").unwrap();
-    cluster.add_agent_with("web1", Some("site"), &format!("restore_targets = [{root:?}]"));
+    fs::write(root.join("retyped"), "old").unwrap();
+    cluster.join_agent("web1", &[&root]);
+    let config = &cluster.agent("web1").config;
+    let joined = fs::read_to_string(config).unwrap();
+    fs::write(config, format!("restore_targets = [{root:?}]\n{joined}")).unwrap();
+    cluster.start_agent("web1", None);
+    cluster.wait_connected("web1");
     cluster.apply_source(SOURCE, &root);
     let _ = cluster.backup(SOURCE).ok();
     fs::write(root.join("pages/changed"), "newer").unwrap();
     fs::write(root.join("pages/added"), "newer").unwrap();
+    fs::remove_file(root.join("retyped")).unwrap();
+    fs::create_dir(root.join("retyped")).unwrap();
+    fs::write(root.join("retyped/file"), "newer").unwrap();
     (cluster, root)
 }
 
@@ -44,7 +53,7 @@ fn the_printed_command_brings_replaced_and_deleted_files_back() {
         let mut shell = Command::new("sh");
         shell.args(["-c", advice.lines().next().unwrap()]);
         let _ = Output::of(shell).ok();
-        for name in ["changed", "added"] {
+        for name in ["changed", "added", "../retyped/file"] {
             assert_eq!(fs::read(pages.join(name)).unwrap(), b"newer");
         }
     }

@@ -335,13 +335,15 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     eprintln!("not started: {}", fixture.server_at(&to).fails_to_start());
     let refused = fixture.restore(&id, &to, &[]).expect_code(CONFLICT);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
-    let _ = fixture.restore(&id, &to, &["--in-place"]).ok();
+    let _ = fixture.restore(&id, &to, &["--in-place", "--yes"]).ok();
     fixture.assert_restored(&to, committed);
 
     // An in-place restore is refused while the server is running.
     let mut running = fixture.server_at(&to);
     running.start();
-    let refused = fixture.restore(&id, &to, &["--in-place"]).expect_code(CONFLICT);
+    let refused = fixture
+        .restore(&id, &to, &["--in-place", "--yes"])
+        .expect_code(CONFLICT);
     assert!(refused.stderr.contains("server is running"), "{}", refused.stderr);
     running.stop();
 
@@ -350,7 +352,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     damage_files(&fixture.path(&format!("half{round}.tablespace")), &mut rng);
     fs::write(to.join("base/1/99999"), "of nobody").unwrap();
     let report = fixture
-        .restore(&id, &to, &["--in-place", "-o", "json"])
+        .restore(&id, &to, &["--in-place", "--yes", "-o", "json"])
         .ok()
         .json();
     assert!(to.join("pg_wal.before-restore-1").exists());
@@ -367,7 +369,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     let other = Server::init(fixture.base.path(), "other");
     let before = fs::read(other.data().join("global/pg_control")).unwrap();
     let refused = fixture
-        .restore(&id, other.data(), &["--in-place"])
+        .restore(&id, other.data(), &["--in-place", "--yes"])
         .expect_code(CONFLICT);
     assert!(refused.stderr.contains("belongs to"), "{}", refused.stderr);
     assert_eq!(fs::read(other.data().join("global/pg_control")).unwrap(), before);

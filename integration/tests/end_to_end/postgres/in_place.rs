@@ -65,7 +65,7 @@ impl Fixture {
 
     fn restore_to(&self, target: &[&str]) -> Output {
         let to = self.0.server.data().to_str().unwrap();
-        let fixed = ["restore", SOURCE, "--to", to, "--in-place", "-o", "json"];
+        let fixed = ["restore", SOURCE, "--to", to, "--in-place", "--yes", "-o", "json"];
         self.0.cluster.ctl(fixed.iter().chain(target))
     }
 

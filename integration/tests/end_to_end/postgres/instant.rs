@@ -249,7 +249,7 @@ fn server_reads_and_writes_missing_pages(restored: &Restored) {
 
 /// Without the mount, the directory can neither be started nor be overwritten.
 fn stopped_restore_is_protected(cluster: &Cluster, restored: &Restored, command: &[&str], dir: &Path) {
-    let overwrite = [command, &["--in-place", "--to", dir.to_str().unwrap()]].concat();
+    let overwrite = [command, &["--in-place", "--yes", "--to", dir.to_str().unwrap()]].concat();
     assert_reports(cluster.ctl(&overwrite), CONFLICT, "unfinished instant restore");
     let _ = restored.instant("stop", &[]).ok();
     assert!(!is_mounted(dir));
@@ -330,7 +330,7 @@ fn table_is_restored_from_a_tablespace(cluster: &Cluster, server: &Server, at: &
 /// An instant restore may replace that cluster. Once all is fetched, any shutdown ends the mount.
 fn shutdown_ends_the_mount(fixture: &Fixture, command: &[&str], dir: &Path) {
     fixture.set_paused(true);
-    let restored = fixture.restore(dir, &[command, &["--in-place"]].concat());
+    let restored = fixture.restore(dir, &[command, &["--in-place", "--yes"]].concat());
     let (options, log) = (restored.server.options(), dir.join("log"));
     let _ = tool(
         "pg_ctl",

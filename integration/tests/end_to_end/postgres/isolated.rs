@@ -434,6 +434,7 @@ fn an_unused_settings_file_is_replaced_and_a_hidden_wal_volume_is_refused() {
             "restore",
             &latest,
             "--in-place",
+            "--yes",
             "--to",
             copy.data().to_str().unwrap(),
         ])

@@ -8,7 +8,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Server,
         archiving::{AGENT, SOURCE},
-        exit_code::FINDINGS,
+        exit_code::{CONFLICT, FINDINGS},
     },
     wait,
 };
@@ -49,7 +49,13 @@ fn assert_is_production(server: &Server, subscription_workers: &str) {
 
 fn return_to_production(cluster: &Cluster, copy: &mut Server) {
     copy.stop();
-    let _ = cluster.ctl(["promote".as_ref(), copy.data().as_os_str()]).ok();
+    let promote = ["promote", copy.data().to_str().unwrap(), "--force"];
+    assert_reports(
+        cluster.ctl(&promote[..2]),
+        CONFLICT,
+        "the original is still running",
+    );
+    let _ = cluster.ctl(promote).ok();
     copy.start();
 }
 
@@ -95,12 +101,11 @@ fn copies_are_isolated_until_they_replace_the_original() {
     paused.stop();
     assert_eq!(fs::read_dir(&logs).unwrap().count(), 0);
 
-    // Keep this server's timeline out of the archive, which the replacement below uses.
-    copy.execute("ALTER SYSTEM SET archive_command = 'true'");
     return_to_production(&world.cluster, &mut copy);
     assert_is_production(&copy, "4");
     assert_eq!(copy.query("SHOW max_worker_processes"), "12");
-    assert_eq!(copy.query("SHOW archive_mode"), "on");
+    // In another directory, it is not the server of the source.
+    assert_eq!(copy.query("SHOW archive_mode"), "off");
     assert!(pid_file.exists());
     let leftovers = "SELECT count(*) FROM pg_file_settings WHERE name LIKE 'holdfast.%'";
     assert_eq!(copy.number(leftovers), 0);
@@ -116,6 +121,7 @@ fn copies_are_isolated_until_they_replace_the_original() {
         "--to",
         &to,
         "--in-place",
+        "--yes",
         "--production",
         "--start",
     ];

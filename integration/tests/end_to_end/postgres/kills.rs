@@ -214,7 +214,7 @@ fn killed_restore_never_starts_and_is_completed_in_place() {
             let mut server = Server::at(&to, &run.archiving.path("restored.socket"));
             eprintln!("not started: {}", server.fails_to_start());
         }
-        let _ = run.restore(&to, SOURCE, &["--in-place"]).ok();
+        let _ = run.restore(&to, SOURCE, &["--in-place", "--yes"]).ok();
         run.assert_restored(&to, committed);
         fs::remove_dir_all(&to).unwrap();
     }

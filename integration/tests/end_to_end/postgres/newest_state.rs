@@ -232,6 +232,7 @@ fn a_cluster_without_its_control_file_keeps_its_unarchived_commits() {
             "restore",
             SOURCE,
             "--in-place",
+            "--yes",
             "--to",
             fixture.server.data().to_str().unwrap(),
         ])

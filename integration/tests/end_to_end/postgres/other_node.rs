@@ -54,7 +54,7 @@ fn an_in_place_restore_keeps_the_addresses_of_its_node() {
     world.server.execute("CREATE TABLE later ()");
     world.archive_all();
 
-    restore_for_production(&world, &node, &["--in-place"]);
+    restore_for_production(&world, &node, &["--in-place", "--yes"]);
     assert_eq!(node.query("SHOW listen_addresses"), "");
     assert_eq!(node.query("SHOW archive_mode"), "off");
     node.execute("DROP TABLE later");

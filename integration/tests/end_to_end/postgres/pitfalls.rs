@@ -375,7 +375,7 @@ fn replay_never_overwrites_the_original_tablespace() {
         "the refused restore must not be startable"
     );
     assert_eq!(
-        restore(&["--in-place"]).code,
+        restore(&["--in-place", "--yes"]).code,
         11,
         "a second attempt must be refused too"
     );
@@ -388,7 +388,14 @@ fn replay_never_overwrites_the_original_tablespace() {
     Server::make_dir(&late);
     let _ = fixture
         .cluster
-        .ctl(["restore", SOURCE, "--in-place", "--to", to.to_str().unwrap()])
+        .ctl([
+            "restore",
+            SOURCE,
+            "--in-place",
+            "--yes",
+            "--to",
+            to.to_str().unwrap(),
+        ])
         .ok();
     let mut restored = Server::at(&to, &fixture.path("restored.socket"));
     restored.start();

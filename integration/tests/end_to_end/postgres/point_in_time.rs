@@ -451,7 +451,7 @@ fn check_reports_a_recovery_target_that_standbys_would_inherit() {
     fixture.archiving.server.stop();
     let data = fixture.archiving.server.data().to_owned();
     let _ = fixture
-        .restore(&data, &format!("{SOURCE}@{id}"), &["--in-place"])
+        .restore(&data, &format!("{SOURCE}@{id}"), &["--in-place", "--yes"])
         .ok();
     fixture.archiving.server.start();
     let Archiving {
@@ -504,7 +504,11 @@ fn either_timeline_can_be_restored_after_a_promotion() {
     let data = fixture.archiving.server.data().to_owned();
     let mark = fixture.marks[0].lsn.clone();
     let _ = fixture
-        .restore(&data, &format!("{SOURCE}@{id}"), &["--lsn", &mark, "--in-place"])
+        .restore(
+            &data,
+            &format!("{SOURCE}@{id}"),
+            &["--lsn", &mark, "--in-place", "--yes"],
+        )
         .ok();
     let auto_conf = data.join("postgresql.auto.conf");
     let text = fs::read_to_string(&auto_conf).unwrap();

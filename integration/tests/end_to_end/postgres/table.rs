@@ -129,6 +129,7 @@ fn selected_rows_are_restored(setup: &Archiving, restores: &Restores<'_>, digest
         "--where",
         "id = 11",
         "--replace",
+        "--yes",
     ]);
     recover
         .arg("--from")

@@ -308,16 +308,12 @@ fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
     let report = drill(cluster, "shop").expect_code(FAILURE).json();
     assert_eq!(server.number("SELECT count(*) FROM orders"), 2);
     let findings = report["findings"].to_string();
-    assert!(findings.contains("the cluster uses dblink"), "{report:#}");
-    // On a host without network namespaces, the drill refuses to start a PostgreSQL cluster that uses `dblink`.
-    if !findings.contains("cannot create a network namespace") {
-        assert_eq!(states(&report), "db=succeeded audit=succeeded cleanup=succeeded");
-        for text in missing
-            .into_iter()
-            .chain(["replaced the backed-up settings", "tablespaces"])
-        {
-            assert!(findings.contains(text), "{report:#}");
-        }
+    assert_eq!(states(&report), "db=succeeded audit=succeeded cleanup=succeeded");
+    for text in missing
+        .into_iter()
+        .chain(["replaced the backed-up settings", "tablespaces"])
+    {
+        assert!(findings.contains(text), "{report:#}");
     }
     assert_clean(&shop.scratch);
 }

@@ -12,10 +12,10 @@ const SOURCE: &str = "backup1/home";
 
 /// A cluster whose kit is not confirmed, with a backup of a home directory that contains copies of all keys.
 fn with_backup_of_keys() -> (Cluster, PathBuf) {
-        let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start();
     let record = serde_json::json!({"original": cluster.kit()});
     fs::write(cluster.config_dir().join("kit.json"), record.to_string()).unwrap();
-let home = cluster.dir().join("home");
+    let home = cluster.dir().join("home");
     fs::create_dir(&home).unwrap();
     cluster.add_agent("backup1", &[&home]);
     let kit = fs::read_to_string(cluster.kit()).unwrap();
@@ -24,6 +24,13 @@ let home = cluster.dir().join("home");
         format!("# Notes\r\n{}", kit.replace('\n', "\r\n")),
     )
     .unwrap();
+    let utf16 = "\u{feff}".encode_utf16().chain(kit.encode_utf16());
+    fs::write(
+        home.join("unicode"),
+        Vec::from_iter(utf16.flat_map(u16::to_be_bytes)),
+    )
+    .unwrap();
+    let _ = shell(&cluster, "tar -cf home/archive -C $HOLDFAST_CONFIG_DIR .").ok();
     fs::write(home.join("letter"), "text").unwrap();
     let mut copy = Command::new("cp");
     copy.arg("-a")
@@ -51,7 +58,9 @@ fn backups_contain_no_keys_under_any_name() {
     let to = cluster.dir().join("to");
     let _ = cluster.restore(SOURCE, &to).ok();
     let restored = restored_root(&to, &home);
-    assert!(restored.join("letter").exists() && !restored.join("notes.md").exists());
+    for name in ["letter", "notes.md", "unicode", "archive"] {
+        assert_eq!(restored.join(name).exists(), name == "letter", "{name}");
+    }
     let settings = restored.join("old-settings");
     assert!(!settings.exists() || entries(&settings).is_empty());
 }
@@ -71,6 +80,7 @@ fn keys_are_locked_after_the_kit_is_confirmed_and_the_kit_replaces_the_passphras
         "key confirm-kit",
     );
     assert_reports(run("$ctl key confirm-kit elsewhere"), CONFLICT, "same disk");
+    assert_reports(run("$ctl key confirm-kit - <$kit"), CONFLICT, "same disk");
     assert_ne!(run("head -n 3 elsewhere | $ctl key confirm-kit -").code, 0);
     let _ = run("cat elsewhere | $ctl key confirm-kit -").ok();
     assert!(!run("$ctl status").ok().text().contains("confirm-kit"));
@@ -78,7 +88,7 @@ fn keys_are_locked_after_the_kit_is_confirmed_and_the_kit_replaces_the_passphras
     let _ = run("$ctl key lock --passphrase-file right").ok();
     assert!(!cluster.kit().exists());
     assert_eq!(run("grep -rl AGE-SECRET-KEY $HOLDFAST_CONFIG_DIR").text(), "");
-    let _ = run("$ctl status && $ctl backup run backup1/home --wait").ok();
+    let _ = run("$ctl status && $ctl key status && $ctl backup run backup1/home --wait").ok();
     assert_reports(
         run("$ctl restore backup1/home --to a"),
         DENIED,
@@ -94,6 +104,8 @@ fn keys_are_locked_after_the_kit_is_confirmed_and_the_kit_replaces_the_passphras
     )
     .ok();
     let _ = cluster.backup(SOURCE).ok();
+    assert!(!run("$ctl doctor").text().contains("passphrase"));
+    assert_reports(run("$ctl find letter"), DENIED, "passphrase");
 
     let _ =
         run("$ctl admin renew --kit elsewhere --forget-passphrase && $ctl restore backup1/home --to b").ok();

@@ -195,7 +195,7 @@ fn matching_keys_are_restored_into_a_running_server() {
         ["1", "newer"]
     );
     assert!(!server.query::<bool>("EXISTS {a}expiring"));
-    let _ = restore("writable", "--keys * --replace --agent cache1").ok();
+    let _ = restore("writable", "--keys * --replace --yes --agent cache1").ok();
     server.assert_data(&digest, "a");
     assert!(entries(&cluster.dir().join("scratch")).is_empty());
 

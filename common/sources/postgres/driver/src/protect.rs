@@ -468,8 +468,8 @@ async fn check_server(admin: &Admin, record: &Record, role: &Role, obsolete: &[R
     if role.has_slot {
         return Ok(());
     }
-    // A backup uses a temporary slot, and a stream uses a second connection at times.
-    let (slots, senders) = if record.is_streamed { (2_usize, 2) } else { (1, 0) };
+    // A backup uses a temporary slot, and a stream up to three connections.
+    let (slots, senders) = if record.is_streamed { (2_usize, 3) } else { (1, 0) };
     let slots = slots.saturating_sub(obsolete.iter().filter(|role| role.has_slot).count());
     for (setting, view, needed) in [
         ("max_replication_slots", "pg_replication_slots", slots),

@@ -74,7 +74,10 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     let mut context = context_with(existing, dir, &kit, tls, addresses)?;
     if args.forget_passphrase && context.is_locked() {
         context.forget_passphrase(replacement_secrets(&kit)?)?;
+        message!("The keys on this host are not encrypted until you run: holdfastctl key lock");
     }
+    // A missing passphrase must not interrupt the renewal.
+    context.secrets()?;
     // Save the certificate before presenting it, because the controllers then reject all older ones.
     context.save()?;
     if is_new {

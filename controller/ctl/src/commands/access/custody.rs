@@ -19,6 +19,7 @@ use std::{
 use zeroize::Zeroizing;
 
 const PASSPHRASE_VARIABLE: &str = "HOLDFAST_PASSPHRASE_FILE";
+const TMPFS_MAGIC: u32 = 0x0102_1994;
 const PASSPHRASE_LEN_MIN: usize = 12;
 /// The problem of a context whose kit is not confirmed, and its remedy.
 pub(crate) const UNCONFIRMED: &str =
@@ -36,28 +37,40 @@ pub(crate) fn remaining_kit(context: &Context) -> Option<PathBuf> {
     context.kit_record().original.filter(is_own)
 }
 
+fn device(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|found| found.dev())
+}
+
+/// Whether a file would be lost together with the keys.
+fn is_on_this_host(file: &Path, context: &Context) -> bool {
+    let local = [
+        Some(context.dir.clone()),
+        remaining_kit(context),
+        Some("/".into()),
+    ];
+    let is_in_memory =
+        rustix::fs::statfs(file).is_ok_and(|found| u32::try_from(found.f_type) == Ok(TMPFS_MAGIC));
+    file.is_file() && (is_in_memory || local.iter().flatten().any(|path| device(path) == device(file)))
+}
+
 pub(super) async fn confirm_kit(cluster: &Cluster, copy: &Path) -> Result<()> {
     let context = &cluster.context;
-    let kit = if copy == Path::new("-") {
+    let is_input = copy == Path::new("-");
+    if is_on_this_host(if is_input { Path::new("/dev/stdin") } else { copy }, context) {
+        return Err(
+            conflict("that file is on the same disk as the keys of this host, or in its memory").with_hint(
+                "give a copy on a removable disk, or paste one into `holdfastctl key confirm-kit -`",
+            ),
+        );
+    }
+    let kit = if is_input {
         if stdin().is_terminal() {
             message!("Paste the kit, and then press Ctrl-D.");
         }
         let bytes = prompt::read_all(stdin()).map_err(io("read the kit"))?;
         RecoveryKit::from_text(&text::decode(&bytes).map_err(invalid)?)?
     } else {
-        let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-        let kit = RecoveryKit::load(copy)?;
-        let local = [Some(context.dir.clone()), remaining_kit(context)];
-        if local.iter().flatten().any(|path| device(path) == device(copy)) {
-            return Err(conflict(format!(
-                "{} is on the same disk as the keys of this host",
-                copy.display()
-            ))
-            .with_hint(
-                "give a copy on a removable disk, or paste one with `holdfastctl key confirm-kit -`",
-            ));
-        }
-        kit
+        RecoveryKit::load(copy)?
     };
     open_vaults(cluster, &kit).await?;
     context.save_kit_record(&KitRecord {
@@ -93,7 +106,6 @@ pub(super) fn lock(context: &Context, passphrase_file: Option<&Path>) -> Result<
     context.lock(&passphrase)?;
     message!("The keys in {} are encrypted.", context.dir.display());
     // A kit on another disk may be the confirmed copy.
-    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
     match remaining_kit(context).filter(|kit| device(kit) == device(&context.dir)) {
         Some(kit) => {
             std::fs::remove_file(&kit).map_err(io(format!("remove {}", kit.display())))?;

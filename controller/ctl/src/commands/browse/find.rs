@@ -78,6 +78,7 @@ columns! {
 /// Fails if a user has the keys of none of the snapshots. The search would otherwise be reported as partial instead of
 /// denied.
 async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<()> {
+    cluster.context.secrets()?;
     let lacks_keys = |row: &SnapshotRow| matches!(cluster.context.keys(row.vault), Ok(None));
     if let Some(first) = snapshots.first()
         && cluster.context.is_user()

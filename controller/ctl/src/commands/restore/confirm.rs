@@ -117,7 +117,7 @@ pub(super) async fn approve(plan: &Plan, resolved: &Resolved, args: &FileOptions
     !(is_other_host || plan.is_risky()) || ask("Continue?", args).await
 }
 
-/// Returns whether to proceed. Without a terminal to read from, it does, because the replaced data is saved.
+/// Returns whether to proceed. Without a terminal to read from, it does, because the replaced data is saved or replayed.
 async fn ask(question: &str, args: &FileOptions) -> bool {
     if args.dry_run || args.yes || !std::io::stdin().is_terminal() {
         return true;

@@ -44,7 +44,7 @@ pub(super) fn assert_table_restores(cluster: &Cluster, server: &Server, into: &s
     // The trigger is enabled again, and fires only for the missing row.
     sql("DELETE FROM pay WHERE id = 3; UPDATE pay SET amount = 0");
     assert_reports(
-        restore("--table pay --triggers fire --replace"),
+        restore("--table pay --triggers fire --replace --yes"),
         0,
         "restored 3 of 3",
     );

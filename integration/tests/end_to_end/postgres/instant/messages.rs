@@ -61,7 +61,7 @@ fn status_names_the_command_that_continues_a_restore_and_finish_survives_a_hangu
         text.contains(dir.to_str().unwrap()).then_some(())
     });
     fixture.archiving.server.stop_with("fast");
-    let restored = fixture.restore(dir, &["restore", SOURCE, "--immediate", "--in-place"]);
+    let restored = fixture.restore(dir, &["restore", SOURCE, "--immediate", "--in-place", "--yes"]);
     let copy = &restored.server;
     copy.execute("CREATE TABLE kept AS SELECT 1 i");
     for reporter in ["this machine", &agent] {

@@ -147,6 +147,8 @@ fn no_copy_connects_to_production_until_it_is_promoted() {
     with_copy(&world, "promoted", &[], |copy| {
         let promote = [
             "promote",
+            // The servers of other tests have the same system identifier.
+            "--force",
             copy.data().to_str().unwrap(),
             "--server-options",
             &copy.options(),

@@ -76,7 +76,7 @@ fn an_agent_never_guesses_the_database() {
 fn the_databases_of_a_dump_are_named_without_being_selected() {
     let fixture = Fixture::start();
     for options in [
-        "--into shop --replace",
+        "--into shop --replace --yes",
         "--into scratch --table customers --into-database shop",
     ] {
         let line = format!("restore db1/main --agent db1 --dry-run -o json {options}");
@@ -94,7 +94,7 @@ fn the_databases_of_a_dump_are_named_without_being_selected() {
 fn a_database_is_not_replaced_through_a_connection_to_another() {
     let fixture = Fixture::start();
     let replace = |options: &str| {
-        let line = format!("restore db1/main --agent db1 --into scratch --replace {options}");
+        let line = format!("restore db1/main --agent db1 --into scratch --replace --yes {options}");
         fixture.cluster.ctl(line.split_whitespace())
     };
     let advised = "--database shop --as scratch";

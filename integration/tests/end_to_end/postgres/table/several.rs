@@ -79,13 +79,13 @@ fn tables_are_compared_and_restored_in_one_transaction() {
     assert_eq!(plan["counts"]["rows_missing"], 1007, "{plan}");
     assert_eq!(plan["counts"]["rows_differing"], 1, "{plan}");
     // The warning precedes the write, which fails and leaves every table unchanged.
-    let failed = tables("--replace").expect_code(FAILURE);
+    let failed = tables("--replace --yes").expect_code(FAILURE);
     for text in [r#"other values (1 in "email")"#, "lacks 5 rows", "obstacle"] {
         assert!(failed.stderr.contains(text), "{}", failed.stderr);
     }
     assert_eq!(state(&setup), damaged);
     sql("ALTER TABLE orders DROP CONSTRAINT obstacle");
-    let on_agent = format!("{ALL_TABLES} --at {at} --agent {AGENT} --replace");
+    let on_agent = format!("{ALL_TABLES} --at {at} --agent {AGENT} --replace --yes");
     assert_reports(restore(&setup, "closed", &on_agent), DENIED, "allow_restore");
     assert_reports(
         restore(&setup, "live", &on_agent),
@@ -150,7 +150,7 @@ fn dropped_database_is_restored_into_the_running_server() {
     assert_reports(restore(&setup, &into, &before), CONFLICT, "already exists");
 
     // The earlier state has no table `cache`.
-    let replace = format!("--database shop --at {at} --agent {AGENT} --replace");
+    let replace = format!("--database shop --at {at} --agent {AGENT} --replace --yes");
     assert_reports(
         restore(&setup, "live", &replace),
         0,

@@ -63,7 +63,7 @@ fn divergence_is_reported(fixture: &mut Archiving) {
     fixture.server.kill();
     let data = fixture.server.data().to_str().unwrap();
     let stderr = cluster
-        .ctl(["restore", SOURCE, "--to", data, "--in-place"])
+        .ctl(["restore", SOURCE, "--to", data, "--in-place", "--yes"])
         .expect_code(CONFLICT)
         .stderr;
     assert!(

@@ -50,8 +50,7 @@ fn start() -> Archiving {
 fn wait_streamed(server: &Server) {
     let end = server.query("SELECT pg_current_wal_flush_lsn()");
     let query = format!(
-        "SELECT count(*) FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid \
-         WHERE NOT temporary AND replay_lsn >= '{end}'"
+        "SELECT count(*) FROM pg_stat_replication WHERE application_name LIKE 'holdfast%' AND replay_lsn >= '{end}'"
     );
     wait::until("the WAL to be streamed", || {
         (server.number(&query) > 0).then_some(())

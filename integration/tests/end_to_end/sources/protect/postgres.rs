@@ -231,10 +231,11 @@ fn two_clusters_and_a_standby_share_a_host() {
         let stopped = host.protect(&line).expect_code(PARTIAL).stderr;
         first.execute(&stopped[stopped.find("BEGIN;").unwrap()..]);
         wait::until("the standby to replay the change", || {
-            (standby.number(LEFTOVERS) == changes).then_some(())
+            (standby.number("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%'") == changes).then_some(())
         });
         let _ = host.protect(&line).ok();
     }
+    assert_eq!(standby.number(LEFTOVERS), 0);
     let mut restored = Server::at(&base.join("restored"), &base.join("restored.socket"));
     let _ = host.cluster.restore("db1/standby", restored.data()).ok();
     restored.start();

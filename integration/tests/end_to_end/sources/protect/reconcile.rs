@@ -18,7 +18,8 @@ use std::fs;
 
 /// The agents' roles that can log in, and their slots.
 const LOGINS: &str = "SELECT (SELECT string_agg(rolname, ',' ORDER BY rolname) FROM pg_roles WHERE rolname LIKE 'holdfast%' \
-    AND rolcanlogin), (SELECT string_agg(slot_name, ',') FROM pg_replication_slots WHERE NOT temporary)";
+    AND rolcanlogin), (SELECT string_agg(slot_name, ',') FROM pg_replication_slots \
+    WHERE NOT temporary OR active_pid IN (SELECT pid FROM pg_stat_replication))";
 
 /// The SHA-256 hash of "password".
 const OLD_HASH: &str = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8";
@@ -294,7 +295,7 @@ fn recovered_servers_are_protected_on_a_rebuilt_host_and_on_new_ones() {
             (2, 2)
         );
         wait::until("the stream of WAL", || {
-            (server.query("SELECT state FROM pg_stat_replication") == "streaming").then_some(())
+            (server.query("SELECT max(state) FROM pg_stat_replication") == "streaming").then_some(())
         });
         assert_eq!(
             server.query("SELECT count(*), pg_postmaster_start_time() FROM t"),

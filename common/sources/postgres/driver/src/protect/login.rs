@@ -14,7 +14,7 @@ use holdfast_engine::{
     setup::protect::{
         host::Host,
         plan::Plan,
-        record::{Record, saved_or_new_password},
+        record::{Record, read_password, saved_or_new_password},
         refusal,
     },
     state::{State, member_password_file},
@@ -66,8 +66,12 @@ impl Login {
                     .found
                     .iter()
                     .all(|found| found.source.vault == vault.as_bytes()[..]);
+                // A standby keeps its password until the primary's agent has changed the role.
+                let saved = read_password(&file).ok().filter(|_| roles.is_on_standby);
+                let is_saved = |password: &Zeroizing<String>| Some(password) == saved.as_ref();
+                let passwords = || state.member_passwords(&source).filter(|_| has_keys);
                 (
-                    state.member_passwords(&source).next().filter(|_| has_keys),
+                    passwords().find(is_saved).or_else(|| passwords().next()),
                     shared_marker(),
                 )
             }

@@ -22,6 +22,19 @@ pub(super) fn shared_marker() -> String {
     format!("{MARKER_PREFIX}shared)")
 }
 
+/// Creates the function with which the members' role changes its own password after a key rotation. Before PostgreSQL 16,
+/// a replication role cannot do that directly.
+fn password_setter(role: &str) -> String {
+    format!(
+        "CREATE SCHEMA IF NOT EXISTS {role};\n\
+         GRANT USAGE ON SCHEMA {role} TO PUBLIC;\n\
+         CREATE OR REPLACE FUNCTION {role}.set_password(hash text) RETURNS void\n  \
+           LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$BEGIN\n  \
+           IF session_user <> '{role}' THEN RAISE insufficient_privilege; END IF;\n  \
+           EXECUTE format('ALTER ROLE {role} PASSWORD %L', hash); END$$;\n"
+    )
+}
+
 /// Whether `protect` has added a line of `pg_hba.conf` for a role, on any host.
 pub(super) fn admits(line: &str, role: &str) -> bool {
     line.contains(MARKER_PREFIX) && line.split_whitespace().nth(2) == Some(role)
@@ -146,13 +159,18 @@ impl Roles {
         let databases: Vec<_> = databases.iter().map(|name| quote::identifier(name)).collect();
         let command = if role.exists { "ALTER" } else { "CREATE" };
         let (name, functions) = (&role.name, &self.functions);
+        let setter = if marker == shared_marker() {
+            password_setter(name)
+        } else {
+            String::new()
+        };
         let statements = |secret: &str| {
             format!(
                 "{command} ROLE {name} LOGIN REPLICATION PASSWORD '{secret}';\n\
                  GRANT pg_read_all_settings TO {name};\n\
                  GRANT CONNECT ON DATABASE {} TO {name};\n\
                  GRANT EXECUTE ON FUNCTION {functions} TO {name};\n\
-                 COMMENT ON ROLE {name} IS {};",
+                 {setter}COMMENT ON ROLE {name} IS {};",
                 databases.join(", "),
                 quote::literal(marker)
             )
@@ -194,6 +212,9 @@ impl Roles {
         let mut sql = format!("REVOKE EXECUTE ON FUNCTION {} FROM {name};\n", self.functions);
         if !databases.is_empty() {
             sql.push_str(&format!("REVOKE ALL ON DATABASE {databases} FROM {name};\n"));
+        }
+        if role.is_shared() {
+            sql += &format!("DROP FUNCTION IF EXISTS {name}.set_password;\nDROP SCHEMA IF EXISTS {name};\n");
         }
         sql + &format!("DROP ROLE {name};")
     }

@@ -125,7 +125,8 @@ impl WalFollower {
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
         let section = self.section(context)?;
-        password::renew(context, section).await;
+        // A failure is repeated and reported below.
+        let _ = password::renew(context, section).await;
         let mut run = self.prepare(context)?;
         self.saved_state.lock().fork = Fork::load(&context.dir);
         run.update_report();

@@ -53,7 +53,7 @@ const CORRUPTION_MESSAGES: [&str; 5] = [
 /// Why a server is started.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose<'p> {
-    /// To read or convert the files of a snapshot. It has no network where the host permits that.
+    /// To read or convert the files of a snapshot. It has no network.
     Temporary,
     /// For the operator, with additional arguments.
     Service(&'p [String]),
@@ -81,12 +81,12 @@ impl Server {
         dir.remove(LOG)?;
         let log = dir.create_file(LOG, program.account)?;
         let output = || log.try_clone().map_err(dir.error("open", LOG));
-        let child = command(program, shard, databases, purpose)
+        let (mut command, network) = command(program, shard, databases, purpose);
+        command
             .current_dir(dir.entry(""))
             .stdout(output()?)
-            .stderr(output()?)
-            .spawn()
-            .map_err(start_error(program))?;
+            .stderr(output()?);
+        let child = network.spawn(&mut command).map_err(start_error(program))?;
         let mut process = Process(Some(child));
         let Some((connection, info)) =
             process.wait_until_loaded(dir, LISTEN_TIMEOUT, LOAD_TIMEOUT, cancel)?
@@ -145,7 +145,12 @@ fn start_error(program: &Program) -> impl FnOnce(std::io::Error) -> RestoreError
     |source| RestoreError::io("start", program.path.display().to_string(), source)
 }
 
-fn command(program: &Program, shard: &ShardManifest, databases: u32, purpose: Purpose<'_>) -> Command {
+fn command(
+    program: &Program,
+    shard: &ShardManifest,
+    databases: u32,
+    purpose: Purpose<'_>,
+) -> (Command, Network) {
     let account = program.account.unwrap_or(RunAs::current());
     let network = match purpose {
         Purpose::Temporary => account.strictest_network(),
@@ -165,7 +170,7 @@ fn command(program: &Program, shard: &ShardManifest, databases: u32, purpose: Pu
         Purpose::Service(arguments) => command.args(arguments).process_group(0),
     };
     command.args(SOCKET_ARGUMENTS);
-    command
+    (command, network)
 }
 
 /// A server process, which is killed on drop. `None` after `Server::detach`.

@@ -113,7 +113,7 @@ fn the_end_of_a_burst_is_stored_when_the_server_becomes_idle_or_shuts_down() {
     insert_word(&fixture.server, "b");
     wait_for(
         &fixture.server,
-        "sent_lsn >= pg_current_wal_flush_lsn() FROM pg_stat_replication",
+        "max(sent_lsn) >= pg_current_wal_flush_lsn() FROM pg_stat_replication",
     );
     fixture.server.stop();
     let mut attempts = 0..;

@@ -16,7 +16,8 @@ use std::{
 };
 
 /// Three of the ten connections are reserved for superusers.
-const SETTINGS: &str = "max_connections = 10\nautovacuum = off\nwal_keep_size = '256MB'";
+const SETTINGS: &str =
+    "max_connections = 10\nautovacuum = off\nwal_keep_size = '256MB'\nmax_slot_wal_keep_size = '512MB'";
 const ORDINARY_CONNECTIONS: usize = 7;
 const CLIENTS: usize = 12;
 const COUNT: &str = "SELECT count(*) FROM t";

@@ -95,9 +95,12 @@ pub fn connect_command(dir: &Path) -> Option<String> {
 pub struct PromoteArgs {
     /// Data directory of the copy.
     dir: PathBuf,
-    /// Options for the restarted server, such as "-c port=5433".
+    /// Options for the restarted server, such as "-c ssl=off".
     #[arg(long, value_name = "OPTIONS", allow_hyphen_values = true)]
     server_options: Option<String>,
+    /// Promote it although a primary of the same cluster runs on this host. Both then consume the same subscriptions.
+    #[arg(long)]
+    force: bool,
 }
 
 impl PromoteArgs {
@@ -113,11 +116,15 @@ impl PromoteArgs {
             dir.read("recovery.signal", 1)?.is_none() && dir.read("backup_label", 1)?.is_none();
         let Some(promotion) = promote(&mut auto, has_recovered).map_err(invalid)? else {
             return Err(fault::invalid(format!(
-                "{} is not a restored copy of PostgreSQL",
+                "{} is already promoted, or is not a restored copy of PostgreSQL",
                 path.display()
             )));
         };
         check_ready(&dir, &path, was_running)?;
+        if let Some(original) = running_original(&dir)?.filter(|_| !self.force) {
+            let text = format!("the original is still running in {}", original.display());
+            return Err(fault::conflict(text).with_hint("stop it, and repeat the command"));
+        }
 
         let server = Start {
             major: major_version(&dir)?,
@@ -142,9 +149,8 @@ impl PromoteArgs {
                 |_| true,
             )?;
             return Err(
-                fault::conflict(format!("it remains an isolated copy, because {error}")).with_hint(
-                    "stop the server that uses its address, or pass --server-options, and repeat the command",
-                ),
+                fault::conflict(format!("it remains an isolated copy, because {error}"))
+                    .with_hint("correct this, and repeat the command"),
             );
         }
         Ok(report(&server.dir, was_running, promotion))
@@ -164,6 +170,24 @@ fn check_ready(dir: &DataDir, path: &Path, is_running: bool) -> Result<()> {
             .with_hint("wait for it or, if it has paused at its target, run: SELECT pg_promote();"));
     }
     Ok(())
+}
+
+/// The data directory of a primary of the same cluster that runs on this host, and is no copy.
+fn running_original(copy: &DataDir) -> Result<Option<PathBuf>> {
+    let system_id = control_file(copy)?.system_id;
+    let is_original = |path: &PathBuf| -> Option<bool> {
+        let dir = DataDir::open(path).ok()?;
+        let mut auto =
+            SettingsFile::parse(&dir.read(AUTO_CONF, PG_SETTINGS_MAX).ok()?.unwrap_or_default()).ok()?;
+        Some(control_file(&dir).ok()?.system_id == system_id && promote(&mut auto, true).ok()?.is_none())
+    };
+    let primaries = crate::detect::postgres()
+        .found
+        .into_iter()
+        .filter(|server| !server.is_standby);
+    Ok(primaries
+        .map(|server| server.data_dir)
+        .find(|path| is_original(path) == Some(true)))
 }
 
 fn major_version(dir: &DataDir) -> Result<u32> {

@@ -1,7 +1,7 @@
 //! Keeps the password of the members' role derived from the newest key, so that a rotation locks out a removed host.
 //!
-//! The primary's agent changes the role's password, which a role may do for itself. Every other agent follows when its
-//! server has replayed that change.
+//! The primary's agent changes the role's password, with a function that `protect` has created. Every other agent follows
+//! when its server has replayed that change.
 
 use crate::{
     config::ClusterConfig,
@@ -10,12 +10,16 @@ use crate::{
 use holdfast_core::{ErrorKind, Result};
 use holdfast_engine::{follow::FollowerContext, state::member_password_file};
 use holdfast_net::durable;
+use holdfast_postgres::quote;
 use postgres_protocol::password::scram_sha_256;
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
-use zeroize::Zeroizing;
+use tokio::time::sleep;
 
 const POLL: Duration = Duration::from_secs(2);
-const FILE_MAX: usize = 256;
+const RETRY_PAUSE: Duration = Duration::from_secs(20);
+/// A password is checked only at the login. The agents connect through the local socket.
+const END_REMOTE_SESSIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+    WHERE usename = session_user AND client_addr IS NOT NULL AND pid <> pg_backend_pid()";
 const ACTION: &str = "renew the password of the agents' role";
 
 /// The file with the members' password, if the section uses it directly or through a link.
@@ -36,25 +40,25 @@ pub(super) fn save_first(context: &FollowerContext, section: &ClusterConfig) -> 
 
 /// Returns when the saved password has changed.
 pub(super) async fn renewed(context: &FollowerContext, section: &ClusterConfig) {
-    while !renew(context, section).await {
-        tokio::time::sleep(POLL).await;
+    loop {
+        match renew(context, section).await {
+            Ok(true) => return,
+            Ok(false) => sleep(POLL).await,
+            Err(error) => {
+                tracing::warn!(source = %context.source, %error, "cannot {ACTION}");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
     }
 }
 
 /// Renews the password if a newer key has arrived. Returns whether the saved password has changed.
-pub(super) async fn renew(context: &FollowerContext, section: &ClusterConfig) -> bool {
-    try_to_renew(context, section).await.unwrap_or_else(|error| {
-        tracing::debug!(source = %context.source, %error, "cannot {ACTION}");
-        false
-    })
-}
-
-async fn try_to_renew(context: &FollowerContext, section: &ClusterConfig) -> Result<bool> {
+pub(super) async fn renew(context: &FollowerContext, section: &ClusterConfig) -> Result<bool> {
     let mut passwords = context.state.member_passwords(&context.source).peekable();
     let Some((file, newest)) = file_of(context, section).zip(passwords.peek().cloned()) else {
         return Ok(false);
     };
-    let saved = Zeroizing::new(String::from_utf8_lossy(&durable::read(&file, FILE_MAX)?).into_owned());
+    let saved = durable::read_password(&file)?;
     if saved == newest {
         return Ok(false);
     }
@@ -66,18 +70,21 @@ async fn try_to_renew(context: &FollowerContext, section: &ClusterConfig) -> Res
             session => session?,
         };
         // The commit must not wait for a synchronous follower, which may be this one.
-        let sql = "SELECT pg_is_in_recovery(), set_config('synchronous_commit', 'local', false)";
+        let sql = "SELECT pg_is_in_recovery(), set_config('synchronous_commit', 'local', false), \
+                   set_config('default_transaction_read_only', 'off', false)";
         let mut valid = password;
         if let [row] = &session.rows(ACTION, sql).await?[..]
             && !column::<bool>(row, 0)?
         {
             let hash = scram_sha_256(newest.as_bytes());
+            let schema = quote::identifier(settings.get_user().unwrap_or_default());
             session
-                .rows(ACTION, &format!("ALTER ROLE CURRENT_USER PASSWORD '{hash}'"))
+                .rows(ACTION, &format!("SELECT {schema}.set_password('{hash}')"))
                 .await?;
             valid = newest;
         }
         if valid != saved {
+            session.rows(ACTION, END_REMOTE_SESSIONS).await?;
             durable::write(&file, valid.as_bytes(), durable::PRIVATE_FILE)?;
         }
         return Ok(valid != saved);

@@ -5,7 +5,7 @@
 
 use super::{
     concerns::is_excessive,
-    slot::{ServerView, SlotState, drop_slot},
+    slot::{ServerView, SlotState, checkpoint, drop_slot},
     temporary_slot::TemporarySlot,
 };
 use crate::{
@@ -168,9 +168,14 @@ impl Slot {
                     self.retention.releasing.notify_waiters();
                     sleep(SENDER_EXIT_WAIT).await;
                 }
-                if let Err(error) = self.release().await {
-                    tracing::warn!(slot = self.name, %error, "cannot release the replication slot");
-                }
+                // The next run aborts this task, and must not cancel the checkpoint.
+                let slot = self.clone();
+                let _ = tokio::spawn(async move {
+                    let freed = async { slot.release().await.and(checkpoint(&slot.settings).await) };
+                    if let Err(error) = freed.await {
+                        tracing::warn!(slot = slot.name, %error, "cannot release the WAL of the replication slot");
+                    }
+                }).await;
             }
             last = Some(view);
         }

@@ -44,6 +44,15 @@ pub fn slot_name(source: &SourceRef) -> String {
     login_name(source)
 }
 
+/// Makes the server remove the WAL that a slot has released, which it does only at the end of a checkpoint. The agent's role
+/// can request one only by starting a backup, which ends with the session.
+pub(super) async fn checkpoint(settings: &ServerSettings) -> Result<()> {
+    let sql = "DO $$BEGIN IF current_setting('server_version_num')::int >= 150000 \
+        THEN PERFORM pg_backup_start('holdfast', true); ELSE PERFORM pg_start_backup('holdfast', true, false); END IF; END$$";
+    let session = Session::open(settings, &Arc::default()).await?;
+    session.rows("request a checkpoint", sql).await.map(drop)
+}
+
 /// The state of the slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotState {

@@ -67,13 +67,14 @@ async fn hold(
     mut positions: watch::Receiver<Lsn>,
 ) -> Result<()> {
     loop {
-        match tokio::time::timeout(PING_INTERVAL, positions.changed()).await {
-            Ok(Ok(())) => {
-                let stored = *positions.borrow_and_update();
-                connection.advance_slot(name, stored).await?;
-            }
-            Ok(Err(_)) => return Ok(()),
-            Err(_) => drop(connection.identify().await?),
+        if let Ok(Err(_)) = tokio::time::timeout(PING_INTERVAL, positions.changed()).await {
+            return Ok(());
+        }
+        // Repeating the position keeps `idle_replication_slot_timeout` from invalidating the slot.
+        let stored = *positions.borrow_and_update();
+        match stored {
+            Lsn::ZERO => drop(connection.identify().await?),
+            _ => connection.advance_slot(name, stored).await?,
         }
     }
 }
