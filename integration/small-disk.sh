@@ -14,13 +14,13 @@ bin=$(realpath -e "${1:?usage: integration/small-disk.sh BIN}")
 build_packages "$bin"
 start_host db1 ""
 on db1 env -i -C /root HOME=/root PATH=/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 bash -euo pipefail <<'END'
-trap '[ $? = 0 ] || { df /var/lib; holdfastctl status; journalctl --no-pager -n 40 -u "holdfast*"; } >&2' EXIT
+trap '[ $? = 0 ] || { df /var/lib; holdfastctl status || true; journalctl --no-pager -n 40 -u "holdfast*"; } >&2' EXIT
 sql() { runuser -u postgres -- env -C / psql -XAtq -v ON_ERROR_STOP=1 "$@" </dev/null; }
 retry() {
     for _ in $(seq 240); do "$@" && return || sleep 1; done
     return 1
 }
-is_protected() { holdfastctl status --check >/dev/null; }
+is_protected() { holdfastctl status --check &>/dev/null; }
 is_current() { [ "$(sql -c "SELECT count(*) FROM pg_stat_replication WHERE pg_current_wal_lsn() - flush_lsn > 4e6")" = 0 ]; }
 # Replaces 3 MB of rows, so that the database itself does not grow.
 write() {

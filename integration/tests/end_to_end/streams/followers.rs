@@ -233,7 +233,7 @@ fn pages_are_complete_after_a_stop(fixture: &mut Archiving, log: &mut File, mut 
 
 #[test]
 fn a_restarted_agent_seals_an_abandoned_tail_and_drops_an_unneeded_slot() {
-    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "");
+    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "max_slot_wal_keep_size = 512MB");
     fixture.server.execute("CREATE TABLE t AS SELECT 1 AS i");
     fixture.wait_streamed();
     fixture.cluster.kill_agent(AGENT);

@@ -31,7 +31,7 @@ fn run(hosts: &Hosts, node: &mut Node, text: &str, time: &str) -> Option<Output>
     let block = (blocks.find(|block| block.contains(text)).unwrap())
         .replace("\\\n", "")
         .replace(" db3", "")
-.replace("--in-place", "--in-place --yes")
+        .replace("--in-place", "--in-place --yes")
         .replace("10GiB", "1GiB")
         .replace("--agent db2", &format!("--agent {}", node.name))
         .replace("2027-03-01 09:30 UTC", time)

@@ -231,7 +231,11 @@ fn promote_stale(fixture: &Archiving, stale: &Server) {
     stale.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'");
     stale.execute("SELECT pg_reload_conf()");
     wait::until("streaming to stop", || {
-        (fixture.server.number("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'") == 1).then_some(())
+        (fixture
+            .server
+            .number("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'")
+            == 1)
+            .then_some(())
     });
     fixture.server.execute("UPDATE orders SET id = id");
     fixture.archive_all();

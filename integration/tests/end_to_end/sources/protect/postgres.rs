@@ -231,7 +231,8 @@ fn two_clusters_and_a_standby_share_a_host() {
         let stopped = host.protect(&line).expect_code(PARTIAL).stderr;
         first.execute(&stopped[stopped.find("BEGIN;").unwrap()..]);
         wait::until("the standby to replay the change", || {
-            (standby.number("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%'") == changes).then_some(())
+            (standby.number("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%'") == changes)
+                .then_some(())
         });
         let _ = host.protect(&line).ok();
     }
