@@ -25,7 +25,7 @@ use std::{
 use zeroize::Zeroizing;
 
 /// Maximum size of a key file; enough for thousands of key epochs.
-pub(crate) const KEY_FILE_LEN_MAX: usize = 1024 * 1024;
+const KEY_FILE_LEN_MAX: usize = 1024 * 1024;
 /// The beginning of an encrypted key file.
 const AGE_HEADER: &[u8] = b"age-encryption.org/";
 /// Extension of the key files.

@@ -35,10 +35,10 @@ engine: core fs job net policy process proto repo store restore
 DRIVER: core fs job kind net policy process proto repo store SPEC LIBRARY restore engine DRIVER
 drivers: restore engine DRIVER
 agent: core fs job kind net policy process proto repo version specs LIBRARY restore engine drivers DRIVER
-client: core job kind net proto repo specs postgres restore drivers DRIVER
+client: core fs job kind net proto repo specs postgres restore drivers DRIVER
 holdfastctl: core fs job kind net policy proto recovery repo store version specs SPEC LIBRARY restore drivers DRIVER client
 controller-catalog: core fs job kind net policy recovery repo store specs
-controller: core job kind net notify policy postgres proto recovery repo store version specs controller-catalog
+controller: core fs job kind net notify policy postgres proto recovery repo store version specs controller-catalog
 integration: core net proto repo store restore";
 
 /// External crates, each with the crates and roles that must not depend on it. This keeps the pure crates free of I/O

@@ -118,9 +118,10 @@ impl Context {
         for vault in self.vaults_with_keys()? {
             // The file may have an epoch that a restored controller lacks.
             let file = self.key_file(vault);
-            let locked = durable::read(&file, crate::keyring::KEY_FILE_LEN_MAX)?;
-            durable::write(&file.with_extension("lost"), &locked, durable::PRIVATE_FILE)?;
-            fs::remove_file(&file).map_err(io(format!("remove {}", file.display())))?;
+            #[expect(clippy::disallowed_methods, reason = "the directory is synced")]
+            fs::rename(&file, file.with_extension("lost"))
+                .and_then(|()| holdfast_fs::sync_dir(holdfast_fs::parent_dir(&file)))
+                .map_err(io(format!("rename {}", file.display())))?;
         }
         for (name, text) in [SEALING_KEY_FILE, SIGNING_KEY_FILE]
             .into_iter()

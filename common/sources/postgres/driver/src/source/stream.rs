@@ -146,7 +146,7 @@ impl WalFollower {
             let view = run.wait_for_primary(host).await?;
             run.track_slot(host).await;
             let wal_dir = view.data_directory.as_ref().map(|dir| dir.join("pg_wal"));
-            let guard = tokio::spawn(run.slot().guard(wal_dir, self.is_synchronous));
+            let guard = tokio::spawn(run.slot().guard(context.clone(), wal_dir, self.is_synchronous));
             self.saved_state.lock().guard = Some(AbortOnDropHandle::new(guard));
             tokio::select! {
                 () = run.monitor() => Err(unavailable("the replication slot is being replaced")),

@@ -1,12 +1,10 @@
 //! The addresses of a restored copy, and its promotion to production.
 
 use super::{Start, Until, control_file, running, scratch_settings::fits_socket, start};
-use crate::{
-    restore::{DataDir, error::PostgresError},
-    source::DEFAULT_PORT,
-};
+use crate::restore::{DataDir, error::PostgresError};
 use clap::Args;
 use holdfast_core::{Result, fault, limits::PG_SETTINGS_MAX, shell};
+use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_postgres::{DbState, Promotion, SettingsFile, promote};
 use holdfast_process::Network;
 use std::{

@@ -146,7 +146,7 @@ impl Slot {
 
     /// Releases the slot whenever it endangers the server and is still growing. It does not depend on the controllers.
     /// `wal_dir` is the server's `pg_wal`, if the agent can see it.
-    pub async fn guard(self, wal_dir: Option<PathBuf>, is_synchronous: bool) {
+    pub async fn guard(self, context: FollowerContext, wal_dir: Option<PathBuf>, is_synchronous: bool) {
         let mut last: Option<ServerView> = None;
         loop {
             sleep(if wal_dir.is_some() { DISK_POLL } else { REMOTE_POLL }).await;
@@ -163,6 +163,7 @@ impl Slot {
                     free = view.disk.map(|disk| disk.free),
                     "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
                 );
+                context.request_backup();
                 // Commits wait for a synchronous stream, so it is never interrupted.
                 if !is_synchronous {
                     self.retention.releasing.notify_waiters();
