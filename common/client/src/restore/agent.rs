@@ -93,9 +93,7 @@ pub(super) fn refuse_local_only_options(request: &RestoreRequest) -> Result<()> 
     if request.recovery.server_options.is_some() {
         return local_only(
             "--server-options",
-            "the server starts with the backed-up settings; to use other settings, omit --start and start the \
-             server on that host",
-        );
+            "to start the server with other settings, run holdfastctl on that host",);
     }
     if !request.to.as_os_str().is_empty() && !request.to.is_absolute() {
         return Err(invalid(format!(

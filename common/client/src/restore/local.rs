@@ -66,7 +66,7 @@ impl LocalOutcome {
         match problems.reduce(|all, next| format!("{all}. Also, {next}")) {
             None => Ok(()),
             Some(text) => Err(conflict(text)
-                .with_hint("--server-options overrides settings, for example '-c port=5433 -c ssl=off'")),
+                .with_hint("--server-options overrides settings, for example '-c ssl=off'")),
         }
     }
 }

@@ -202,7 +202,7 @@ pub struct RecoveryOptions {
     /// open connections.
     #[arg(long, value_name = "PORT", requires = "start", conflicts_with_all = ["production", "standby"], help_heading = "PostgreSQL")]
     pub publish: Option<Published>,
-    /// With --start: options for the server, such as "-c port=5433" (PostgreSQL) or "--port 6380" (Redis).
+    /// With --start: options for the server, such as "-c ssl=off" (PostgreSQL) or "--port 6380" (Redis).
     #[arg(long, value_name = "OPTIONS", requires = "start", allow_hyphen_values = true)]
     pub server_options: Option<String>,
 }

@@ -240,7 +240,7 @@ async fn stores_and_keys_are_neither_deleted_nor_rolled_back() {
     let to = tempfile::tempdir().unwrap();
     let holdfast_files = [
         "t/admin/context.toml",
-        "t/admin/sealing-key.txt",
+        "t/admin/keyring/vault.key",
         "t/new/store/holdfast-store.toml",
         "t/state/identity/agent.json",
     ];

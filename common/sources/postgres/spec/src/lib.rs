@@ -52,12 +52,12 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
         help: Help {
             about: "Physical PostgreSQL backups",
             options: "to in-place tablespace at before xid lsn name immediate latest exclusive action timeline \
-                      accept-loss standby primary restore-command start production instant server-options into \
-                      into-database table",
+                      accept-loss standby primary restore-command start publish production instant \
+                      server-options into into-database table",
             examples: &[
                 "# PostgreSQL, to a point in time",
                 "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",
-                "    --to /srv/pg/restored --start --server-options '-p 5433'",
+                "    --to /srv/pg/restored --start --publish 5433",
                 "# One table, into a running server; see also `help restore postgres_dump`",
                 "holdfastctl restore db1/main --table shop.orders --at '2027-03-01 09:30 UTC' \\",
                 "    --into postgresql://admin@db1.example.com/shop",

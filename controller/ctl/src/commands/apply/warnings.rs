@@ -165,7 +165,7 @@ pub(super) fn warn_of_deletion(source: &SourceRow, agent: Option<&Name>) {
     }
     if agent.is_some() && source.is_followed {
         message!(
-            "warning: source {name}: a deleted agent does not drop its replication slot, so pg_wal grows; run \
+            "warning: source {name}: a deleted agent does not drop its replication slot, so pg_wal grows if it is permanent; run \
              `holdfast-agent protect postgres --undo` on the host or, if `protect` did not set the source up, drop the \
              holdfast_ slot that pg_replication_slots lists, with pg_drop_replication_slot()"
         );

@@ -114,7 +114,7 @@ pub(super) fn describe_cluster(
     {
         lines.push(format!(
             "note: agent {} started the server, so no service manager monitors or restarts it; before relying on \
-             it, stop it and start it through its normal service",
+             it, promote it if it is a copy, stop it, and start it through its normal service",
             job.agent
         ));
     }

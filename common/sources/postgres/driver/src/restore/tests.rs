@@ -213,6 +213,8 @@ impl Fixture {
         assert_eq!(self.read("backup_label"), label().as_bytes());
         // The restored PostgreSQL cluster must not touch the original's archives or subscriptions.
         let settings = "# By ALTER SYSTEM\nwork_mem = '8MB'\narchive_mode = 'off'\nmax_logical_replication_workers = '0'\n\
+                        holdfast.saved_listen_addresses = ''\nlisten_addresses = ''\n\
+                        holdfast.saved_unix_socket_directories = ''\nunix_socket_directories = '.'\n\
                         holdfast.restored = 'on'\narchive_cleanup_command = ''\n";
         assert_eq!(self.read("postgresql.auto.conf"), settings.as_bytes());
         let map = format!("16384 {}\n", tablespace.display());
