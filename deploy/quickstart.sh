@@ -200,13 +200,13 @@ is_port_in_use() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 free_port() {
     local port
-    for port in $(seq 7443 7543); do
+    for port in $(seq "$1" 7543); do
         is_port_in_use "$port" || {
             echo "$port"
             return
         }
     done
-    fail "no free port between 7443 and 7543"
+    fail "no free port between $1 and 7543"
 }
 
 start_controller() {
@@ -230,7 +230,7 @@ create_cluster() {
     stop controller
     remove_dirs "$base/controller" "$base/admin" "$base/store" "$base/agent" "$base/agent.toml" "$base/kit.txt"
     local port
-    port=$(free_port)
+    port=$(free_port 7443)
     mkdir -p "$base/controller" "$base/store"
     cat >"$base/controller/controller.toml" <<TOML
 data_dir = "$base/controller/data"

@@ -74,7 +74,7 @@ start_controllers() {
     local number port
     create_cluster
     for number in 2 3; do
-        port=$(free_port)
+        port=$(free_port 7443)
         quietly ctl token create "ctl$number" --role controller --out "$base/controller.token"
         quietly "$base/bin/holdfast-controller" join --token-file "$base/controller.token" --address "127.0.0.1:$port" \
             --config "$base/controller$number/controller.toml" --state-dir "$base/controller$number"
@@ -161,7 +161,8 @@ restore_and_compare() {
     quietly ctl restore local/files --to "$base/restored"
     compare_dirs files "$base/scratch" "$(restored_path "$base/restored" "$base/scratch")"
 
-    port=$(free_port)
+    # The killed controller still needs its port.
+    port=$(free_port 7500)
     PATH=$pg_bin:$PATH quietly ctl restore local/postgres --to "$servers/postgres-restored" --start --publish "$port"
     expected=$(sql 5432 "$rows")
     actual=$(sql "$port" "$rows" "$servers/postgres-restored")

@@ -190,7 +190,7 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
         .restore(&["--tablespace", &tablespace])
         .expect_code(CONFLICT);
 
-    let output = fixture.restore(&["--tablespace", &tablespace, "--in-place", "--start"]);
+    let output = fixture.restore(&["--tablespace", &tablespace, "--in-place", "--yes", "--start"]);
     let mut server = fixture.restored().adopt();
     let job = output.ok().json();
     let cluster = &job["postgres"];
@@ -210,7 +210,7 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
 
     // A restore over a running server is refused. The finished job can still be inspected.
     let refused = fixture
-        .restore(&["--tablespace", &tablespace, "--in-place"])
+        .restore(&["--tablespace", &tablespace, "--in-place", "--yes"])
         .expect_code(CONFLICT);
     assert!(
         refused.stderr.contains("a server is using that directory"),
