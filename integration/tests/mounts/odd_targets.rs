@@ -57,23 +57,25 @@ fn run_as_root(program: &str, options: &[&str], paths: &[&Path]) {
 }
 
 #[test]
-fn low_space_forces_an_overwrite_and_no_space_is_refused() {
+fn low_space_is_refused_unless_files_may_be_overwritten() {
     let fixture = Fixture::new(|root| write_incompressible(&root.join("image"), 20, 1));
     let image = fixture.disk.join("image");
     let disk = SmallDisk::new(&fixture.disk, 18);
     write_incompressible(&image, 15, 2);
     let current = fs::read(&image).unwrap();
     let refused = fixture.restore(&[]).expect_code(FAILURE);
-    assert!(refused.stderr.contains("needs 5.0 MiB"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("needs 20.0 MiB"), "{}", refused.stderr);
     assert!(fs::read(&image).unwrap() == current);
     let _ = fixture
         .restore(&["--overwrite", "--no-space-check"])
         .expect_code(FAILURE);
     assert!(fs::read(&image).unwrap() == current);
-    // The new file fits only in place of the old one, so the restore overwrites instead of replacing atomically.
+    // The new file fits only in place of the old one.
     disk.resize(30);
+    let refused = fixture.restore(&[]).expect_code(FAILURE);
+    assert!(refused.stderr.contains("needs 20.0 MiB"), "{}", refused.stderr);
     assert_eq!(
-        fixture.restore(&["-o", "json"]).ok().json()["plan"]["overwritten"]["count"],
+        fixture.restore(&["--overwrite", "-o", "json"]).ok().json()["plan"]["overwritten"]["count"],
         1
     );
     assert!(fs::read(&image).unwrap() == fs::read(fixture.root.join("image")).unwrap());

@@ -93,7 +93,8 @@ pub(super) fn refuse_local_only_options(request: &RestoreRequest) -> Result<()> 
     if request.recovery.server_options.is_some() {
         return local_only(
             "--server-options",
-            "to start the server with other settings, run holdfastctl on that host",);
+            "to start the server with other settings, run holdfastctl on that host",
+        );
     }
     if !request.to.as_os_str().is_empty() && !request.to.is_absolute() {
         return Err(invalid(format!(

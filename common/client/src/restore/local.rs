@@ -65,8 +65,9 @@ impl LocalOutcome {
         let problems = trial.flat_map(|trial| trial.problems.iter().cloned().chain(trial.conflict()));
         match problems.reduce(|all, next| format!("{all}. Also, {next}")) {
             None => Ok(()),
-            Some(text) => Err(conflict(text)
-                .with_hint("--server-options overrides settings, for example '-c ssl=off'")),
+            Some(text) => {
+                Err(conflict(text).with_hint("--server-options overrides settings, for example '-c ssl=off'"))
+            }
         }
     }
 }

@@ -63,14 +63,17 @@ impl Aside {
     }
 
     /// Corrects the space on each device: a replaced file frees none on this directory's file system, and is copied to it
-    /// from any other.
-    pub(super) fn account(&self, spaces: &mut BTreeMap<u64, DiskSpace>) {
+    /// from any other. There, it frees its space only after its replacement, of up to `largest` bytes, is complete.
+    pub(super) fn account(&self, spaces: &mut BTreeMap<u64, DiskSpace>, largest: u64) {
         let nearest = self.root.ancestors().find_map(|dir| File::open(dir).ok());
         let Some((stat, dir)) = nearest.and_then(|dir| Some((fs::fstat(&dir).ok()?, dir))) else {
             return;
         };
         let others = spaces.iter().filter(|(device, _)| **device != stat.st_dev);
         let copied = others.map(|(_, space)| space.freed).fold(0, u64::saturating_add);
+        for space in spaces.values_mut() {
+            space.freed = space.freed.saturating_sub(largest);
+        }
         let own = spaces
             .entry(stat.st_dev)
             .or_insert_with(|| disk_space_of(dir.as_fd(), self.root.as_os_str().as_bytes()));

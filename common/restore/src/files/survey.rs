@@ -116,7 +116,9 @@ pub(super) fn survey(
         mut spaces,
         ..
     } = surveyor;
-    options.aside().inspect(|aside| aside.account(&mut spaces));
+    options
+        .aside()
+        .inspect(|aside| aside.account(&mut spaces, result.large.largest_replacement()));
     if options.overwrite {
         result.plan.overwritten = result.large.overwrite_all();
     }

@@ -14,8 +14,9 @@ fn with_newer_work() -> (Cluster, PathBuf) {
     fs::write(root.join("retyped"), "old").unwrap();
     cluster.join_agent("web1", &[&root]);
     let config = &cluster.agent("web1").config;
-    let joined = fs::read_to_string(config).unwrap();
-    fs::write(config, format!("restore_targets = [{root:?}]\n{joined}")).unwrap();
+    let mut settings: toml::Table = fs::read_to_string(config).unwrap().parse().unwrap();
+    settings.insert("restore_targets".into(), vec![root.to_str().unwrap()].into());
+    fs::write(config, settings.to_string()).unwrap();
     cluster.start_agent("web1", None);
     cluster.wait_connected("web1");
     cluster.apply_source(SOURCE, &root);

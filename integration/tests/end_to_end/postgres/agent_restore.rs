@@ -17,8 +17,7 @@ use holdfast_integration::{
 };
 use serde_json::Value;
 use std::{
-    fs::{self, File},
-    io::Write as _,
+    fs,
     path::{Path, PathBuf},
     thread::JoinHandle,
 };
@@ -44,15 +43,6 @@ impl Fixture {
         set_directory_list(&archiving, AGENT, "allow", &base);
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
-        // Settings for the restored server. The running server overrides them on its command line.
-        let path = archiving.server.data().join("postgresql.conf");
-        let mut settings = File::options().append(true).open(path).unwrap();
-        writeln!(
-            settings,
-            "listen_addresses = ''\nport = 5432\nunix_socket_directories = '{}'",
-            archiving.path("restored.socket").display()
-        )
-        .unwrap();
         let server = &archiving.server;
         server.execute(&format!(
             "CREATE TABLESPACE space LOCATION '{}'",
@@ -131,7 +121,7 @@ impl Fixture {
 
     /// A handle for the restored server, whether or not the agent has started it.
     fn restored(&self) -> Server {
-        Server::at(&self.target_dir(), &self.archiving.path("restored.socket"))
+        Server::at(&self.target_dir(), &self.target_dir())
     }
 }
 

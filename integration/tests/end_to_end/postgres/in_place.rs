@@ -81,7 +81,7 @@ impl Fixture {
         let auto_conf = self.0.server.data().join("postgresql.auto.conf");
         let text = fs::read_to_string(&auto_conf).unwrap();
         // Comment out the setting by which the restore disabled archiving.
-        fs::write(&auto_conf, text.replace("archive_mode", "#archive_mode")).unwrap();
+        fs::write(&auto_conf, text.replace("\narchive_mode", "\n#archive_mode")).unwrap();
         self.start_and_check(count, count);
         wait::until("the end of the old timeline to be archived", || {
             let archived = self.0.archived_names();

@@ -513,7 +513,7 @@ fn either_timeline_can_be_restored_after_a_promotion() {
     let auto_conf = data.join("postgresql.auto.conf");
     let text = fs::read_to_string(&auto_conf).unwrap();
     // Comment out the setting by which the restore disabled archiving.
-    fs::write(&auto_conf, text.replace("archive_mode", "#archive_mode")).unwrap();
+    fs::write(&auto_conf, text.replace("\narchive_mode", "\n#archive_mode")).unwrap();
     fixture.archiving.server.start();
     wait::until("the server to be promoted", || {
         (fixture.archiving.server.query("SELECT pg_is_in_recovery()") == "f").then_some(())

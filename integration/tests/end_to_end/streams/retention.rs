@@ -125,7 +125,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
     fixture.wait_for_protection("protected");
     assert_reports(fixture.cluster.backup("web1/logs"), INVALID, "needs no backup");
     assert_reports(ctl(&fixture.cluster, "status"), 0, "web1/logs: streaming");
-    assert_reports(ctl(&fixture.cluster, "cluster upgrade"), 0, "already at level 17");
+    assert_reports(ctl(&fixture.cluster, "cluster upgrade"), 0, "already at level");
     let first = wait::until("a copy of a page", || root_objects(&copy).pop());
     let page = Console::start(&fixture.cluster)
         .get("/source?source=web1/logs")

@@ -57,6 +57,11 @@ impl LargeFiles {
         }
     }
 
+    /// The size of the largest file that replaces an existing one.
+    pub(crate) fn largest_replacement(&self) -> u64 {
+        self.replaced.iter().map(|file| file.size).max().unwrap_or(0)
+    }
+
     /// Has all replaced files overwritten in place, and returns them.
     pub(crate) fn overwrite_all(&mut self) -> Paths {
         let mut chosen = Paths::default();

@@ -9,7 +9,7 @@ use holdfast_integration::{
     },
     wait,
 };
-use std::{fs, io::Write as _, path::Path};
+use std::{fs, path::Path};
 
 /// Submits the restore form. Returns the preview's URL and its page.
 fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
@@ -65,7 +65,7 @@ fn files_are_restored_exactly_as_previewed() {
     let on_agent = cluster.dir().join("agent-restores/docs");
     agent_restores_only_to_allowed_targets(&cluster, &console, &docs, &on_agent);
     users_need_keys_rights_and_approval(&cluster, &root);
-    queued_job_is_cancelled(&mut cluster, &console, &docs, &on_agent);
+    offline_agent_is_refused(&mut cluster, &console, &docs, &on_agent);
 }
 
 /// A backup after the preview does not change what is restored, and a preview starts only once.
@@ -183,7 +183,7 @@ fn agent_restores_only_to_allowed_targets(
     assert!(!outside.exists());
 }
 
-fn queued_job_is_cancelled(cluster: &mut Cluster, console: &Console, docs: &Path, on_agent: &Path) {
+fn offline_agent_is_refused(cluster: &mut Cluster, console: &Console, docs: &Path, on_agent: &Path) {
     let agent = ("agent", "web1");
     let (address, _) = preview_docs(
         console,
@@ -192,16 +192,10 @@ fn queued_job_is_cancelled(cluster: &mut Cluster, console: &Console, docs: &Path
         &[agent, ("existing", "replace"), ("dry_run", "on")],
     );
     cluster.kill_agent("web1");
-    let _ = console.post(&format!("{address}/start"), &[]).expect(303);
-    wait::until("the queued job", || {
-        console
-            .get(&address)
-            .text()
-            .contains("Waiting for the agent")
-            .then_some(())
+    wait::until("the disconnection", || {
+        (!cluster.is_connected("web1")).then_some(())
     });
-    let _ = console.post(&format!("{address}/cancel"), &[]).expect(303);
-    let _ = wait_until_finished(console, &address).shows(&["Dry run was interrupted"]);
+    let _ = start_and_wait(console, &address).shows(&["not connected"]);
 }
 
 fn read(path: &Path) -> String {
@@ -290,8 +284,7 @@ fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
 fn postgres_is_recovered_to_a_chosen_time() {
     let mut archiving = Archiving::start("");
     let (cluster, server) = (&archiving.cluster, &archiving.server);
-    let (to, socket) = (archiving.path("copy"), archiving.path("copy.socket"));
-    set_socket_of_restored_server(server, &socket);
+    let to = archiving.path("copy");
     server.execute("CREATE TABLE rows AS SELECT 1 AS i");
     let _ = cluster.backup(archiving::SOURCE).ok();
     server.execute("INSERT INTO rows VALUES (2)");
@@ -300,30 +293,18 @@ fn postgres_is_recovered_to_a_chosen_time() {
     server.execute("DELETE FROM rows");
     archiving.archive_all();
     let console = Console::start(cluster);
-    let copy = Server::at(&to, &socket).adopt();
+    // A copy has its socket in its data directory, which the restore must create.
+    let mut copy = Server::at(&to, &to).adopt();
+    fs::remove_dir(&to).unwrap();
     let fields = [("source", archiving::SOURCE), ("to", path_str(&to))];
 
     invalid_targets_are_refused(&console, &fields, &time);
-    chosen_time_is_previewed_and_restored(&console, &fields, &time, &to);
+    chosen_time_is_previewed_and_restored(&console, &fields, &time, &to, copy.listen());
     assert_eq!(copy.number("SELECT count(*) FROM rows"), 2);
 
     running_server_is_not_overwritten(&console, server);
     table_is_restored_into_the_server(&console, server, &time);
     no_host_is_proposed_for_members(&mut archiving.cluster, &console, server);
-}
-
-/// The restored server reads these settings; the running one has its own on its command line.
-fn set_socket_of_restored_server(server: &Server, socket: &Path) {
-    let mut settings = fs::File::options()
-        .append(true)
-        .open(server.data().join("postgresql.conf"))
-        .unwrap();
-    writeln!(
-        settings,
-        "listen_addresses = ''\nunix_socket_directories = '{}'",
-        socket.display()
-    )
-    .unwrap();
 }
 
 fn invalid_targets_are_refused(console: &Console, fields: &[(&str, &str)], time: &str) {
@@ -344,7 +325,13 @@ fn invalid_targets_are_refused(console: &Console, fields: &[(&str, &str)], time:
     }
 }
 
-fn chosen_time_is_previewed_and_restored(console: &Console, fields: &[(&str, &str)], time: &str, to: &Path) {
+fn chosen_time_is_previewed_and_restored(
+    console: &Console,
+    fields: &[(&str, &str)],
+    time: &str,
+    to: &Path,
+    port: u16,
+) {
     let preview_with = |extra_fields: &[(&str, &str)]| preview(console, &[fields, extra_fields].concat());
     let _ = preview_with(&[("until", "backup")])
         .1
@@ -355,7 +342,7 @@ fn chosen_time_is_previewed_and_restored(console: &Console, fields: &[(&str, &st
         "Host db1 refuses this restore",
         "--latest",
     ]);
-    let port = holdfast_integration::harness::free_port().to_string();
+    let port = port.to_string();
     let (address, page) = preview_with(&[("until", "time"), ("at", time), ("start", "on"), ("port", &port)]);
     let _ = page.shows(&[
         "PostgreSQL cluster",
@@ -380,7 +367,7 @@ fn running_server_is_not_overwritten(console: &Console, server: &Server) {
         .expect(409);
     let _ = console
         .follow(console.submit(&form, &[]))
-        .shows(&["until you return the server to production"]);
+        .shows(&["holdfast-agent promote"]);
 }
 
 fn table_is_restored_into_the_server(console: &Console, server: &Server, time: &str) {

@@ -527,8 +527,8 @@ fn full_spool_disk_is_bypassed_or_wal_stays_on_the_server() {
     fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_agent(AGENT);
-    // The agent leaves 64 MiB free, so there is space for only one or two segments.
-    let disk = SmallDisk::mount(&fixture.spool(), 90);
+    // The agent leaves a tenth free, so there is space for only one or two segments.
+    let disk = SmallDisk::mount(&fixture.spool(), 29);
     fixture.start_agent_again();
     let before = fixture.archive_segment();
     fixture.wait_drained();
