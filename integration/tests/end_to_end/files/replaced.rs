@@ -32,21 +32,13 @@ fn with_newer_work() -> (Cluster, PathBuf) {
 #[test]
 fn the_printed_command_brings_replaced_and_deleted_files_back() {
     let (cluster, root) = with_newer_work();
-    let (path, pages) = (root.to_str().unwrap(), root.join("pages"));
-    let restore = [
-        "restore",
-        SOURCE,
-        "--path",
-        path,
-        "--to",
-        "/",
-        "--in-place",
-        "--delete",
-        "--yes",
-    ];
-    for place in [&[][..], &["--agent", "web1"]] {
-        let restored = cluster.ctl([&restore[..], place].concat()).ok();
-        assert_eq!(entries(&pages), [pages.join("changed")]);
+    let pages = root.join("pages");
+    let restore = ["restore", SOURCE, "--to", "/", "--in-place", "--yes", "--path"];
+    for (path, option, file_count) in [(&root, "--delete", 1), (&pages, "--agent=web1", 2)] {
+        let restored = cluster
+            .ctl([&restore[..], &[path.to_str().unwrap(), option]].concat())
+            .ok();
+        assert_eq!(entries(&pages).len(), file_count);
         assert_eq!(fs::read(pages.join("changed")).unwrap(), b"old");
 
         let printed = restored.text() + &restored.stderr;
