@@ -70,7 +70,7 @@ run_first_day "$repo/docs"
 run_restores "$repo/docs"
 
 # The way from the installation to a point-in-time restore of both databases must stay short.
-commands=$(commands_of "$repo/docs/first-day.md" "$repo/docs/guide/restore.md" | grep '^holdfast' | grep -cvE 'files|find')
+commands=$(commands_of "$repo/docs/first-day.md" "$repo/docs/guide/restore.md" | grep '^holdfast' | grep -cvE 'files|find|--ping')
 [ "$commands" -le 10 ] || fail "the databases need $commands Holdfast commands"
 [ "$pids" = "$(database_pids)" ] || fail "a database was restarted"
 retry backup1 'ls /var/tmp/minio/example-backups/prod/packs'

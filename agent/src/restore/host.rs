@@ -72,7 +72,7 @@ pub(crate) async fn run(
         // The old host is lost, so the server is not held back as in a plan that may be an exercise.
         Some(Work::ClusterRestore(spec)) => {
             RECOVERED_DIRS
-                .scope(dirs, cluster::run(context, source, spec, spec.production))
+                .scope(dirs, cluster::run(context, source, spec, !spec.production))
                 .await?
         }
         Some(Work::SourceRestore(spec)) => {
