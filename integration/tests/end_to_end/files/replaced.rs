@@ -32,12 +32,22 @@ fn with_newer_work() -> (Cluster, PathBuf) {
 #[test]
 fn the_printed_command_brings_replaced_and_deleted_files_back() {
     let (cluster, root) = with_newer_work();
-    let pages = root.join("pages");
-    let restore = ["restore", SOURCE, "--to", "/", "--in-place", "--yes", "--path"];
-    for (path, option, file_count) in [(&root, "--delete", 1), (&pages, "--agent=web1", 2)] {
-        let restored = cluster
-            .ctl([&restore[..], &[path.to_str().unwrap(), option]].concat())
-            .ok();
+    let (path, pages) = (root.to_str().unwrap(), root.join("pages"));
+    let restore = [
+        "restore",
+        SOURCE,
+        "--to",
+        path,
+        "--strip-prefix",
+        path,
+        "--in-place",
+        "--yes",
+    ];
+    for (options, file_count) in [
+        (&["--delete"][..], 1),
+        (&["--agent", "web1", "--path", "pages"], 2),
+    ] {
+        let restored = cluster.ctl([&restore[..], options].concat()).ok();
         assert_eq!(entries(&pages).len(), file_count);
         assert_eq!(fs::read(pages.join("changed")).unwrap(), b"old");
 
