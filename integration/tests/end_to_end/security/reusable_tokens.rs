@@ -69,13 +69,15 @@ fn each_agent_backs_up_into_its_own_vault() {
     let (files, restored) = (cluster.dir().join("files"), cluster.dir().join("restored"));
     fs::create_dir(&files).unwrap();
     fs::write(files.join("file"), "content").unwrap();
-    let mut command = cluster.command(&cluster.binaries().agent());
-    command
-        .args(["run", "--config"])
-        .arg(cluster.dir().join("a/agent.toml"));
-    let _agent = Process::start("node-a", command, None);
-    wait::until("node-a to connect", || {
-        cluster.is_connected("node-a").then_some(())
+    let _agents = [("node-a", "a"), ("node-b", "b")].map(|(name, host)| {
+        let mut command = cluster.command(&cluster.binaries().agent());
+        command.args(["run", "--config"]);
+        command.arg(cluster.dir().join(host).join("agent.toml"));
+        let agent = Process::start(name, command, None);
+        wait::until("the agent to connect", || {
+            cluster.is_connected(name).then_some(())
+        });
+        agent
     });
     cluster.apply_source("node-a/files", &files);
     let _ = cluster.backup("node-a/files").ok();
