@@ -157,6 +157,9 @@ pub(crate) enum Command {
         /// of its policies, and at least one year].
         #[arg(long, value_name = "TIME")]
         keep_until: Option<String>,
+        /// Do not ask before synchronous streaming ends, which can block the commits of a server.
+        #[arg(short, long)]
+        yes: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -457,6 +460,9 @@ pub(crate) struct FileArgs {
     /// Allow a document to replace a source of another kind, whose data is then no longer backed up.
     #[arg(long)]
     pub(crate) change_kind: bool,
+    /// Do not ask before synchronous streaming ends, which can block the commits of a server.
+    #[arg(short, long)]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

@@ -95,6 +95,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             kind,
             name,
             keep_until,
+            yes,
             output,
         } => {
             apply::delete(
@@ -102,6 +103,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
                 kind,
                 &name,
                 keep_until.as_deref(),
+                yes,
                 output.output,
             )
             .await

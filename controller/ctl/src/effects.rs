@@ -46,12 +46,19 @@ impl<'a> Coverage<'a> {
     }
 }
 
+/// Whether an agent that the server may still wait for stops confirming its commits.
+pub(crate) fn blocks_commits(old: Coverage<'_>, new: Coverage<'_>) -> bool {
+    old.is_synchronous()
+        && (!new.is_synchronous()
+            || old.settings["cluster"] != new.settings["cluster"]
+            || removed_items(&old.members(), &new.members()).is_some())
+}
+
 /// Describes the protection that is lost when a source's settings change from `old` to `new`.
 pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     let mut effects = Vec::new();
     let removed_members = removed_items(&old.members(), &new.members());
-    let changes_server = old.settings["cluster"] != new.settings["cluster"];
-    if old.is_synchronous() && (!new.is_synchronous() || changes_server || removed_members.is_some()) {
+    if blocks_commits(old, new) {
         effects.push(format!(
             "if the server still waits for an agent that stops streaming synchronously, ALL ITS COMMITS ARE \
              BLOCKED or delayed; {RELEASE_COMMITS}"

@@ -343,10 +343,10 @@ fn wal_may_use_half_of_the_reserve_that_backups_cannot() {
     server.stop();
 }
 
-#[test]
-fn check_reports_a_full_wal_disk() {
-    let mut fixture = Archiving::start("archive_timeout = '10min'");
-    let disk = SmallDisk::new(&fixture.path("wal"), 192);
+/// Starts a server that archives its WAL, and has `pg_wal` on a disk of that size.
+fn with_small_wal_disk(mib: u32, settings: &str) -> (SmallDisk, Archiving) {
+    let mut fixture = Archiving::start(settings);
+    let disk = SmallDisk::new(&fixture.path("wal"), mib);
     fixture.server.stop();
     // Move `pg_wal` to another file system and add it to `allow`, as an operator would be advised to.
     let wal = fixture.server.data().join("pg_wal");
@@ -369,7 +369,38 @@ fn check_reports_a_full_wal_disk() {
     });
     fixture.cluster.start_agent(archiving::AGENT, None);
     fixture.cluster.wait_connected(archiving::AGENT);
+    (disk, fixture)
+}
 
+#[test]
+fn unarchived_wal_is_given_up_before_it_fills_the_disk() {
+    let (_disk, mut fixture) = with_small_wal_disk(400, "max_wal_size = 32MB\nmin_wal_size = 32MB");
+    fixture.server.execute("CREATE TABLE t (n int)");
+    let _ = fixture.cluster.backup(archiving::SOURCE).ok();
+    fixture.archive_all();
+    fixture.cluster.kill_agent(archiving::AGENT);
+    // The server writes more WAL than its disk holds. It retries a failed command after a second.
+    for _ in 0..32 {
+        fixture.server.execute("INSERT INTO t VALUES (1)");
+        fixture.server.execute("SELECT pg_switch_wal()");
+        wait::until("the backlog to fit", || {
+            (fixture.ready_count() < 22).then_some(())
+        });
+        fixture.server.execute("CHECKPOINT");
+    }
+    assert!(fixture.server.log().contains("giving up"));
+
+    fixture.cluster.start_agent(archiving::AGENT, None);
+    fixture.cluster.wait_connected(archiving::AGENT);
+    fixture.archive_all();
+    let status = fixture.cluster.ctl(["status", "--check", "-o", "json"]);
+    assert!(status.expect_code(FINDINGS).text().contains("\"gap\""));
+    fixture.server.stop();
+}
+
+#[test]
+fn check_reports_a_full_wal_disk() {
+    let (disk, mut fixture) = with_small_wal_disk(192, "archive_timeout = '10min'");
     let check = || fixture.cluster.ctl(["check", archiving::SOURCE, "-o", "json"]);
     let _ = check().ok();
     leave_free(&disk.path, 10);

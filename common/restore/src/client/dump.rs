@@ -51,6 +51,9 @@ pub struct DumpArgs {
     /// With --into: do not restore ownership and privileges.
     #[arg(long, conflicts_with = "to", help_heading = "PostgreSQL")]
     pub no_owner: bool,
+    /// With --table: create the table although its rows are sent to logical replication subscribers.
+    #[arg(long, requires = "table", conflicts_with = "to", help_heading = "PostgreSQL")]
+    pub republish: bool,
     /// With --into: the number of connections that load a database [default: the number of cores, up to 4].
     #[arg(long, value_name = "NUMBER", conflicts_with = "to", value_parser = clap::value_parser!(u8).range(1..=64), help_heading = "PostgreSQL")]
     pub jobs: Option<u8>,

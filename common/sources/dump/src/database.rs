@@ -106,6 +106,7 @@ impl Archive<'_> {
             loaded.map_err(|error| self.discard(&current_name, self.advise_no_owner(error)))?;
 
         // Phase 2: load the remaining objects and give the database its final name. A failure keeps the database.
+        let mut notes = Vec::new();
         let finished = self
             .load_post_data(&client, &entries, &mut failures)
             .and_then(|()| {
@@ -114,12 +115,15 @@ impl Archive<'_> {
                 if replace && let Some(refresh) = failures.iter().find(|failure| failure.is_refresh()) {
                     return Err(refresh.to_error());
                 }
-                failures.extend(self.load_cron_jobs(&self.writable_client(&current_name), &entries)?);
+                let writable = self.writable_client(&current_name);
                 if needs_final_name {
+                    failures.extend(self.load_inactive_cron_jobs(&writable, &entries, &mut notes)?);
                     self.admin_client(name).execute(&format!(
                         "ALTER DATABASE {} CONNECTION LIMIT -1;",
                         identifier(name)
                     ))?;
+                } else {
+                    failures.extend(self.load_cron_jobs(&writable, &entries)?);
                 }
                 failures.extend(self.set_properties(&current_name)?);
                 if needs_final_name {
@@ -137,10 +141,7 @@ impl Archive<'_> {
             )
         })?;
 
-        let mut notes = failure::notes(&failures);
-        if needs_final_name && !self.client.server.is_scratch {
-            notes.push("the restored jobs of pg_cron now run on the target; see the table cron.job".into());
-        }
+        notes.extend(failure::notes(&failures));
         let skipped_extension = failures
             .iter()
             .find(|failure| failure.is_extension() && !failure.is_internal_extension())

@@ -1,6 +1,6 @@
 //! Finds the side effects of a restore on the target, beyond the objects that it restores.
 
-use crate::{Client, Result, sql::literal};
+use crate::{Client, DumpError, Result, sql::literal};
 
 /// Returns a warning if a new table in `schema` would join publications.
 pub(crate) fn of_new_table(target: &Client, schema: &str) -> Result<Option<String>> {
@@ -48,12 +48,29 @@ pub(crate) fn of_new_partition(target: &Client, parent: &str) -> Result<Option<S
     }))
 }
 
-/// The names of the database's logical replication slots, if it has any.
-pub(crate) fn logical_slots(target: &Client) -> Result<Option<String>> {
-    names(
-        target,
-        "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()",
-    )
+/// Fails if there are warnings about published rows, and the database has a consumer of publications.
+pub(crate) fn check_consumers(target: &Client, warnings: &[String]) -> Result<()> {
+    if warnings.is_empty() {
+        return Ok(());
+    }
+    let Some(slots) = foreign_slots(target, "current_database()")? else {
+        return Ok(());
+    };
+    let message = format!(
+        "nothing was changed, because {}; prepare the consumers of the replication slots {slots}, and repeat the \
+         command with --republish",
+        warnings.join("; ")
+    );
+    Err(DumpError::unsupported(message))
+}
+
+/// The names of a database's replication slots, except that of an agent's running stream. `database` is an SQL expression.
+fn foreign_slots(client: &Client, database: &str) -> Result<Option<String>> {
+    let query = format!(
+        "SELECT slot_name FROM pg_replication_slots WHERE database = {database}
+            AND NOT (active AND plugin = 'test_decoding' AND starts_with(slot_name, 'holdfast_'))"
+    );
+    names(client, &query)
 }
 
 /// Returns a warning if replacing rows of `table`, a quoted name, can change other tables.
@@ -69,33 +86,24 @@ pub(crate) fn of_replaced_rows(target: &Client, table: &str) -> Result<Option<St
         .map(|names| format!("foreign keys with an ON UPDATE action can change rows of {names}")))
 }
 
-/// Notes on the replication slots and subscriptions that stay with the previous database when `name` is replaced.
-pub fn of_replaced_database(client: &Client, name: &str) -> Result<Vec<String>> {
-    let name = literal(name);
-    let slots = names(
-        client,
-        // The slot of an agent's running stream is dropped automatically.
-        &format!(
-            "SELECT slot_name FROM pg_replication_slots WHERE database = {name}
-                AND NOT (active AND plugin = 'test_decoding' AND starts_with(slot_name, 'holdfast_'))"
-        ),
-    )?;
-    let subscriptions = names(
-        client,
-        &format!(
-            "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = {name}"
-        ),
-    )?;
-    let slots = slots.map(|slots| {
-        format!(
-            "the replication slots {slots} stay with the previous database and retain WAL; drop them, and set up \
-             their consumers again"
-        )
-    });
-    let subscriptions = subscriptions.map(|subscriptions| {
+/// Returns a note on the subscriptions that stay with the previous database when `name` is replaced.
+///
+/// # Errors
+/// `Conflict` if it has replication slots. They would stay with it too, and retain WAL until the disk is full.
+pub fn of_replaced_database(client: &Client, name: &str) -> Result<Option<String>> {
+    let quoted = literal(name);
+    if let Some(slots) = foreign_slots(client, &quoted)? {
+        return Err(DumpError::conflict(format!(
+            "database {name:?} has the replication slots {slots}, which cannot follow its replacement; drop them with \
+             pg_drop_replication_slot(), and set up their consumers again afterwards, or use --as"
+        )));
+    }
+    let query = format!(
+        "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = {quoted}"
+    );
+    Ok(names(client, &query)?.map(|subscriptions| {
         format!("the subscriptions {subscriptions} stay with the previous database; drop them there, and create them again")
-    });
-    Ok(slots.into_iter().chain(subscriptions).collect())
+    }))
 }
 
 /// The first ten names that a query returns, quoted and joined by commas. `None` if there are none.

@@ -51,6 +51,8 @@ pub struct Request {
     pub replace: bool,
     /// Omit ownership and privileges.
     pub no_owner: bool,
+    /// Create the table although a publication sends its rows to subscribers.
+    pub republish: bool,
     /// How to treat triggers. Required if the table on the target has any.
     pub triggers: Option<Triggers>,
     /// The search path while the table and its indexes are created. The default is empty.
@@ -294,7 +296,11 @@ impl<'c> TableCopy<'c> {
         let (table, is_created) = (self.destination.quoted(), self.destination.table.is_none());
         let mut notes = [self.notes.clone(), self.differences(all)].concat();
         if is_created {
-            notes.extend(side_effects::of_new_table(target, &self.destination.schema)?);
+            let published = side_effects::of_new_table(target, &self.destination.schema)?;
+            if !self.request.republish {
+                side_effects::check_consumers(target, published.as_slice())?;
+            }
+            notes.extend(published);
         } else if self.request.replace {
             notes.extend(side_effects::of_replaced_rows(target, &table)?);
         }

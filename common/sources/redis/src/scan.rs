@@ -60,6 +60,18 @@ impl KeyScan {
         }
     }
 
+    /// The names of the next keys, without their values. The list can be empty before the end.
+    pub fn next_names(&mut self, connection: &mut Connection) -> Result<Option<Vec<Vec<u8>>>> {
+        let Some(cursor) = self.cursor.take() else {
+            return Ok(None);
+        };
+        let mut scan = cmd("SCAN");
+        scan.arg(cursor).arg("MATCH").arg(&self.pattern);
+        let (next, names): (String, _) = connection.query(scan.arg("COUNT").arg(BATCH_LEN))?;
+        self.cursor = (next != "0").then_some(next);
+        Ok(Some(names))
+    }
+
     /// The next key. The connection must not be used otherwise until this returns `None`.
     pub fn next_key(&mut self, connection: &mut Connection) -> Result<Option<DumpedKey>> {
         loop {
@@ -76,23 +88,14 @@ impl KeyScan {
                     }));
                 }
             }
-            let Some(cursor) = self.cursor.take() else {
+            let Some(names) = self.next_names(connection)? else {
                 return Ok(None);
             };
-            let (next, names): (String, Vec<Vec<u8>>) = connection.query(
-                cmd("SCAN")
-                    .arg(cursor)
-                    .arg("MATCH")
-                    .arg(&self.pattern)
-                    .arg("COUNT")
-                    .arg(BATCH_LEN),
-            )?;
             let mut pipeline = redis::pipe();
             for name in &names {
                 pipeline.cmd("DUMP").arg(name).cmd("PEXPIRETIME").arg(name);
             }
             connection.send(&pipeline.get_packed_pipeline())?;
-            self.cursor = (next != "0").then_some(next);
             self.requested = names.into_iter();
         }
     }

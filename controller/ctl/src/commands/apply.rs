@@ -67,6 +67,9 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
         change_kind: args.change_kind,
         ..ChangeSet::new(document::load(&args.file)?)
     };
+    for title in set.blocking_titles(cluster).await? {
+        warnings::confirm_blocked_commits(&title, "change", args.yes).await?;
+    }
     apply_and_report(cluster, &set, true, args.output.output).await
 }
 
@@ -332,6 +335,7 @@ pub(crate) async fn delete(
     kind: DeleteKind,
     name: &str,
     keep_until: Option<&str>,
+    yes: bool,
     format: Format,
 ) -> Result<()> {
     if keep_until.is_some() && !matches!(kind, DeleteKind::Agent) {
@@ -367,7 +371,7 @@ pub(crate) async fn delete(
         DeleteKind::Source => {
             let target: SourceRef = name.parse().map_err(invalid)?;
             for row in sources(cluster).await?.iter().filter(|row| row.name == target) {
-                warnings::warn_of_deletion(row, None);
+                warnings::review_deletion(row, None, yes).await?;
             }
             let request = v1::DeleteSourceRequest {
                 request_id: request_id(),
@@ -383,8 +387,7 @@ pub(crate) async fn delete(
                 .map(|text| super::backup::snapshot::parse_time_option("--keep-until", text))
                 .transpose()?;
             for row in sources(cluster).await? {
-                warnings::warn_of_deletion(&row, Some(&target));
-                warnings::advise_undo(&row, &target);
+                warnings::review_deletion(&row, Some(&target), yes).await?;
             }
             let request = v1::DeleteAgentRequest {
                 keep_until: date.unwrap_or(0),

@@ -5,7 +5,7 @@
 use crate::recovery::plans::fixture::{App, SOURCE};
 use holdfast_integration::harness::{
     Output,
-    exit_code::{CONFLICT, FINDINGS},
+    exit_code::{CONFLICT, FINDINGS, INVALID},
 };
 use std::fs;
 
@@ -62,8 +62,13 @@ fn apply_and_delete_state_what_is_no_longer_protected() {
     let unscheduled = ctl_with_document(&app, "apply", &format!("{synchronous}policy: none\n")).ok();
     assert_warns(&unscheduled, "backups are no longer scheduled");
 
-    let deleted = app.ctl("delete agent app").ok();
-    assert_warns(&deleted, "COMMITS ARE BLOCKED");
+    for refused in [
+        ctl_with_document(&app, "apply", &source("postgres: {streaming: async}")),
+        app.ctl("delete agent app"),
+    ] {
+        assert_warns(&refused.expect_code(INVALID), "COMMITS ARE BLOCKED");
+    }
+    let deleted = app.ctl("delete agent app --yes").ok();
     assert_warns(&deleted, "pg_drop_replication_slot");
 }
 

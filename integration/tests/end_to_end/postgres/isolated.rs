@@ -154,10 +154,12 @@ fn check_reports_each_missing_setting(world: &mut Archiving) {
     world.reconfigure(|text| text.replace("other.crt", "main/server.crt"));
     assert_reports(world.cluster.ctl(["check", SOURCE]), FINDINGS, "streaming: async");
     apply(world, "method: replication, streaming: async");
-    assert_reports(
-        world.cluster.ctl(["check", SOURCE]),
-        FINDINGS,
-        "cannot see the server's free space",
+    // Without a limit, the slot must not outlast the agent.
+    assert_reports(world.cluster.ctl(["check", SOURCE]), FINDINGS, "wal_keep_size");
+    world.wait_streamed();
+    assert_eq!(
+        world.server.query("SELECT temporary FROM pg_replication_slots"),
+        "t"
     );
     world.server.set("max_slot_wal_keep_size", "1GB");
     world.wait_streamed();
@@ -477,12 +479,9 @@ fn a_mapped_directory_must_be_that_of_the_connected_server() {
     assert!(is_refused(world.cluster.ctl(["check", SOURCE])));
     assert!(world.cluster.snapshots(SOURCE).is_empty());
     apply(&world, "streaming: async");
-    wait::until("a warning about the unlimited slot", || {
-        let status = world.cluster.ctl(["status"]);
-        status
-            .text()
-            .contains("cannot see the server's free space")
-            .then_some(())
+    wait::until("a temporary slot", || {
+        let slots = world.server.query("SELECT temporary FROM pg_replication_slots");
+        (slots == "t").then_some(())
     });
 
     world.reconfigure(|text| text.replace("/standby\"", "/volume\""));

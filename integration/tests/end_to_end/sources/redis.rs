@@ -205,15 +205,13 @@ fn matching_keys_are_restored_into_a_running_server() {
         &cluster.dir().join("small"),
         "--maxmemory 4mb --maxmemory-policy allkeys-lru",
     );
-    assert_reports(restore(&small.url, "--keys large* --dry-run"), 0, "maxmemory");
-    let report = restore(&small.url, "--keys large* -o json").ok().json();
-    let count = |name: &str| report["counts"][name].as_u64().unwrap();
-    assert!(count("keys_evicted") > 0, "{report}");
-    // Every later client can make the server evict a few more keys.
-    assert!(
-        count("keys_restored").abs_diff(small.query("SELECT 3; DBSIZE")) < 100,
-        "{report}"
-    );
+    small.run("SET session kept");
+    for options in ["--keys large* --dry-run", "--keys large*"] {
+        assert_reports(restore(&small.url, options), FAILURE, "left below maxmemory");
+    }
+    assert_eq!(small.query::<u64>("SELECT 3; DBSIZE"), 0);
+    assert_reports(restore(&small.url, "--keys large:1?"), 0, "restored 10 of 10");
+    assert_eq!(small.query::<String>("SELECT 0; GET session"), "kept");
 }
 
 #[test]

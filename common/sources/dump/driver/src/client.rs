@@ -181,6 +181,7 @@ fn options(args: &DumpArgs, server_args: &ServerArgs) -> Options {
         replace: server_args.replace,
         globals: args.globals,
         no_owner: args.no_owner,
+        republish: args.republish,
         jobs: args.jobs.map(usize::from),
         triggers: args.triggers.as_deref().map(|mode| match mode {
             "fire" => Triggers::Fire,

@@ -57,6 +57,9 @@ pub struct Options {
     pub globals: bool,
     /// Omit roles, ownership and privileges.
     pub no_owner: bool,
+    /// Create `table` although a publication sends its rows to subscribers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub republish: bool,
     /// The number of parallel connections.
     pub jobs: Option<usize>,
     /// How to treat the triggers of an existing table.

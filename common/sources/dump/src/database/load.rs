@@ -146,12 +146,36 @@ impl Archive<'_> {
             .or_else(|error| error.unless_cancelled().map(|_| client))
     }
 
-    /// Loads the jobs of `pg_cron`, which may start at once.
+    /// Loads the jobs of `pg_cron`.
     pub(super) fn load_cron_jobs(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
         // The jobs are rows of an extension table.
         let mut jobs = contents::split_extension_data(entries).0;
         jobs.retain(|entry| entry.is_cron_data());
         self.load_tolerating_errors(client, &[DATA], &jobs)
+    }
+
+    /// Loads the jobs of a running `pg_cron` as inactive, because they can connect to the original server. Adds a note with
+    /// the statement that activates them.
+    pub(super) fn load_inactive_cron_jobs(
+        &self,
+        client: &Client,
+        entries: &[Entry],
+        notes: &mut Vec<String>,
+    ) -> Result<Vec<Failure>> {
+        // A trigger would make the scheduler read the jobs at once.
+        let unnoticed = client.with_setting("session_replication_role", "replica");
+        let failures = self.load_cron_jobs(&unnoticed, entries)?;
+        let held: Option<String> = client.query(
+            "WITH held AS (UPDATE cron.job SET active = false WHERE active RETURNING jobid)
+             SELECT coalesce(to_json(string_agg(jobid::text, ', ' ORDER BY jobid)), 'null') FROM held",
+        )?;
+        notes.extend(held.filter(|_| !self.client.server.is_scratch).map(|ids| {
+            format!(
+                "the jobs of pg_cron are inactive; check their nodename and nodeport, and start them with \
+                 `UPDATE cron.job SET active = true WHERE jobid IN ({ids})`"
+            )
+        }));
+        Ok(failures)
     }
 
     /// Loads the rows of extension tables. The tables of a skipped extension do not exist, so their rows are skipped

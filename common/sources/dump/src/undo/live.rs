@@ -131,7 +131,7 @@ impl Changes {
             None => Script::default(),
         };
         if !run.republish {
-            check_consumers(target, &schema.published)?;
+            side_effects::check_consumers(target, &schema.published)?;
         }
         let mut remaining = run.lock_timeout;
         loop {
@@ -337,22 +337,6 @@ impl Changes {
             Err(_) => Err(DumpError::unavailable("the target did not report the result")),
         }
     }
-}
-
-/// Fails if there are warnings about published rows, and the database has a consumer of publications.
-fn check_consumers(target: &Client, warnings: &[String]) -> Result<()> {
-    if warnings.is_empty() {
-        return Ok(());
-    }
-    let Some(slots) = side_effects::logical_slots(target)? else {
-        return Ok(());
-    };
-    let message = format!(
-        "nothing was changed, because {}; prepare the consumers of the replication slots {slots}, and repeat the \
-         command with --republish",
-        warnings.join("; ")
-    );
-    Err(DumpError::unsupported(message))
 }
 
 /// Sends the changes that a conflicts file lists. The null row states that there is such a file.

@@ -36,12 +36,12 @@ pub(super) fn of(resource: &str, saved: &Value) -> Vec<&'static str> {
              from the beginning, set its spec.suspend to false)",
         ),
         (
-            resource == "pods" && matches!(text(spec, "/restartPolicy"), "Never" | "OnFailure"),
-            "unfinished one-off Pods that run again from the beginning",
+            resource == "cronjobs.batch" && spec["suspend"] != true,
+            "CronJobs that run on their schedule",
         ),
         (
-            resource == "cronjobs.batch" && spec["suspend"] != true,
-            "CronJobs that run on their schedule (suspend them if the original still runs)",
+            resource == "cronjobs.batch" && spec["suspend"] == true,
+            "CronJobs that are suspended (to run one, set its spec.suspend to false)",
         ),
         (
             resource == "services" && spec["type"] == "LoadBalancer",
@@ -108,14 +108,6 @@ mod tests {
             (VOLUMES, policy, json!("Delete"), json!("Retain"), "erased"),
             (VOLUMES, "local", json!({}), Value::Null, "original node"),
             ("jobs.batch", "suspend", json!(false), json!(true), "suspended"),
-            ("cronjobs.batch", "suspend", json!(false), json!(true), "schedule"),
-            (
-                "pods",
-                "restartPolicy",
-                json!("Never"),
-                json!("Always"),
-                "run again",
-            ),
             (
                 "services",
                 "type",

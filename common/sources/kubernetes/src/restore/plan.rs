@@ -273,6 +273,11 @@ impl Plan {
             self.notes.add(reason, id);
             return Ok(());
         }
+        if sanitise::is_one_off_pod(id, &object) && !options.selects_by_name(id) {
+            self.omitted += 1;
+            self.notes.add(sanitise::ONE_OFF_POD, id);
+            return Ok(());
+        }
         if options.drill.is_some() && !scratch::allows(id) {
             self.omitted += 1;
             if id.namespace.is_some() {
@@ -434,6 +439,11 @@ impl Selection<'_> {
 
 /// Applies the mappings and the limits of a drill to an object, and returns it with its identity in the target.
 fn adapt(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
+    let is_copy = (id.namespace.as_ref()).is_some_and(|name| options.map_namespaces.contains_key(name));
+    // The original's CronJobs may still run.
+    if is_copy && id.resource == "cronjobs.batch" {
+        crate::object::set(&mut object, "/spec", "suspend", true);
+    }
     mapping::apply(&options.map_namespaces, &mut object);
     mapping::apply_to_classes(&options.map_storage_classes, &id.resource, &mut object);
     mapping::apply_to_nodes(&options.map_nodes, &mut object);

@@ -47,6 +47,14 @@ pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
     is_finished.then_some("omitted because they had finished")
 }
 
+pub(super) const ONE_OFF_POD: &str =
+    "one-off Pods that are omitted, because they would run again (restore one with --resource pods/NAME)";
+
+/// Whether the object is a Pod that would repeat work which it may have finished since the backup.
+pub(super) fn is_one_off_pod(id: &Identity, object: &Value) -> bool {
+    id.resource == "pods" && matches!(text(object, "/spec/restartPolicy"), "Never" | "OnFailure")
+}
+
 /// Whether every cluster creates the object automatically. There are hundreds, so a report only counts them.
 ///
 /// `service` is the saved Service of an Endpoints object.

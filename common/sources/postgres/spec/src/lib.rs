@@ -29,6 +29,10 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
     },
     protect: Protect {
         creates_login: true,
+        stream_leftover: Some(
+            "a deleted agent does not drop a permanent slot, which then retains WAL up to max_slot_wal_keep_size; drop \
+             the holdfast_ slot that pg_replication_slots lists, with pg_drop_replication_slot()",
+        ),
         example: Some("postgres"),
         arguments: |item| item.port_or("--data-dir"),
         ..Protect::DEFAULT

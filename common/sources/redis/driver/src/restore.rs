@@ -12,7 +12,6 @@ pub(crate) mod service;
 mod settings;
 mod trial;
 pub mod undo;
-mod written;
 
 pub use holdfast_core::exact_time;
 pub use holdfast_redis::KIND;

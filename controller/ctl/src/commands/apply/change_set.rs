@@ -131,6 +131,18 @@ impl ChangeSet {
         Ok(result)
     }
 
+    /// The titles of the documents that can block a server's commits.
+    pub(super) async fn blocking_titles(&self, cluster: &Cluster) -> Result<Vec<String>> {
+        let current = self.validate(cluster).await?;
+        let mut titles = Vec::new();
+        for document in &self.documents {
+            if current.blocks_commits(document)? {
+                titles.push(document.title());
+            }
+        }
+        Ok(titles)
+    }
+
     /// Runs the checks that concern the whole set, and returns the existing resources.
     async fn validate(&self, cluster: &Cluster) -> Result<Current> {
         check_run_after(cluster, &self.documents).await?;

@@ -1,9 +1,10 @@
-//! Compares documents with the catalog, and warns before `apply` or `delete` reduces protection.
+//! Compares documents with the catalog, and warns or asks before `apply` or `delete` reduces protection.
 
 use super::json;
 use crate::{
     document::Document,
     effects::{self, Coverage, RELEASE_COMMITS},
+    prompt,
     rows::SourceRow,
 };
 use holdfast_core::{Name, Result, fault::conflict, message};
@@ -47,6 +48,17 @@ impl Current {
             }
         }
         Ok(())
+    }
+
+    /// Whether applying `document` can block the commits of a server.
+    pub(super) fn blocks_commits(&self, document: &Document) -> Result<bool> {
+        let Some(before) = self.documents.get(&document.title()) else {
+            return Ok(false);
+        };
+        let old = json(before)?;
+        let new = json(document)?;
+        let both = Coverage::of(&old).zip(Coverage::of(&new));
+        Ok(both.is_some_and(|(old, new)| effects::blocks_commits(old, new)))
     }
 
     /// Describes each way in which applying `document` reduces protection. `all` holds every document of the same
@@ -109,71 +121,54 @@ impl Current {
     }
 }
 
-/// Names the command that removes a source's login from its server, which deleting `agent` does not do.
-pub(super) fn advise_undo(source: &SourceRow, agent: &Name) {
-    let document: Value = serde_json::from_str(&source.document_text).unwrap_or_default();
-    let kind = holdfast_specs::all()
-        .filter_map(|kind| kind.protect.creates_login.then_some(kind.name))
-        .find(|kind| document.get(kind).is_some());
-    let has_members = Coverage::of(&document).is_some_and(|coverage| !coverage.members().is_empty());
-    if let Some(kind) = kind.filter(|_| source.name.agent == *agent && !has_members) {
+/// Asks before `what`, which ends the synchronous streaming of `title`.
+pub(super) async fn confirm_blocked_commits(title: &str, what: &str, yes: bool) -> Result<()> {
+    if !yes {
         message!(
-            "note: if `protect` set up {}, remove its login and settings from the server with this command on the host: \
-             holdfast-agent protect {kind} --name {} --undo",
-            source.name,
-            source.name.source
+            "{title}: after this {what}, ALL COMMITS ARE BLOCKED if the server still waits for the agent; first \
+             {RELEASE_COMMITS}"
         );
     }
+    prompt::require_consent(yes, "Has the server stopped waiting for the agent?").await
 }
 
-/// Warns about the effects on a PostgreSQL server of deleting `agent`, or of deleting `source` itself if `agent` is
-/// `None`.
-pub(super) fn warn_of_deletion(source: &SourceRow, agent: Option<&Name>) {
-    if source.is_followed
-        && agent == Some(&source.name.agent)
-        && let Some(leftover) = holdfast_specs::protect(&source.kind).stream_leftover
-    {
-        message!("warning: source {}: {leftover}", source.name);
-    }
-    let document: Value = serde_json::from_str(&source.document_text).unwrap_or_default();
-    let Some(coverage) = Coverage::of(&document).filter(|coverage| coverage.kind == "postgres") else {
-        return;
-    };
-    let serves_source =
-        |agent: &Name| *agent == source.name.agent || coverage.members().contains(&agent.as_str());
-    if let Some(agent) = agent
-        && !serves_source(agent)
-    {
-        return;
-    }
+/// Asks before the deletion of `agent` blocks the commits of a source, and names what remains on its server. If `agent` is
+/// `None`, the source itself is deleted.
+pub(super) async fn review_deletion(source: &SourceRow, agent: Option<&Name>, yes: bool) -> Result<()> {
     let name = &source.name;
+    let document: Value = serde_json::from_str(&source.document_text).unwrap_or_default();
+    let Some(coverage) = Coverage::of(&document) else {
+        return Ok(());
+    };
+    let members = coverage.members();
+    if agent.is_some_and(|agent| *agent != name.agent && !members.contains(&agent.as_str())) {
+        return Ok(());
+    }
     if coverage.is_synchronous() {
+        confirm_blocked_commits(&format!("source {name}"), "deletion", yes).await?;
+    }
+    let Some(agent) = agent.filter(|agent| **agent == name.agent) else {
+        return Ok(());
+    };
+    if !members.is_empty() {
         message!(
-            "warning: source {name}: after this deletion, ALL COMMITS ARE BLOCKED if the server still waits for the \
-             agent; {RELEASE_COMMITS}"
+            "note: source {name} continues on its other members ({}), which need its role and settings. Stop the \
+             server on {agent}, because nothing protects it any more",
+            members.join(", ")
+        );
+        return Ok(());
+    }
+    let protect = holdfast_specs::protect(&source.kind);
+    if let Some(leftover) = protect.stream_leftover.filter(|_| source.is_followed) {
+        message!("note: source {name}: {leftover}");
+    }
+    if let Some(kind) = holdfast_specs::find(coverage.kind).filter(|kind| kind.protect.creates_login) {
+        message!(
+            "note: if `protect` set up {name}, remove its login and settings from the server with this command on the \
+             host: holdfast-agent protect {} --name {} --undo",
+            kind.name,
+            name.source
         );
     }
-    if let Some(agent) = agent.filter(|_| !coverage.members().is_empty()) {
-        if *agent == name.agent {
-            message!(
-                "note: source {name} continues on its other members ({}), which need its role and settings. Stop the \
-                 server on {agent}, because nothing protects it or removes its WAL any more",
-                coverage.members().join(", ")
-            );
-        }
-        return;
-    }
-    if agent.is_some() && source.is_followed {
-        message!(
-            "warning: source {name}: a deleted agent does not drop its replication slot, so pg_wal grows if it is permanent; run \
-             `holdfast-agent protect postgres --undo` on the host or, if `protect` did not set the source up, drop the \
-             holdfast_ slot that pg_replication_slots lists, with pg_drop_replication_slot()"
-        );
-    }
-    if source.has_journal() {
-        message!(
-            "warning: source {name}: after this deletion, an archive_command that runs holdfast-agent fails, so pg_wal \
-             grows; change that setting"
-        );
-    }
+    Ok(())
 }

@@ -181,3 +181,72 @@ fn check_restored_privileges(cluster: &Cluster, server: &Server) {
         "t"
     );
 }
+
+/// Dumps the database `a` of a new server, after `setup` has run in it.
+fn dumped(settings: &str, setup: &str) -> (Cluster, Server, tempfile::TempDir) {
+    let mut cluster = Cluster::start();
+    let base = Server::base();
+    let mut server = Server::init_small(base.path(), "main");
+    server.configure(settings);
+    server.start();
+    server.execute("CREATE DATABASE a");
+    server.query_in("a", setup);
+    let section = format!("[postgres_dump.main]\nconnection = '{}'", server.connection());
+    cluster.add_dump_agent("db1", &section);
+    apply(&cluster, "databases: [a]");
+    let _ = cluster.backup(SOURCE).ok();
+    (cluster, server, base)
+}
+
+#[test]
+fn a_restore_neither_stops_subscribers_nor_strands_their_slots() {
+    let setup = "CREATE TABLE t AS SELECT 1 AS n; CREATE PUBLICATION everything FOR ALL TABLES";
+    let (cluster, server, _base) = dumped("wal_level = logical\nmax_wal_senders = 2", setup);
+    server.query_in(
+        "a",
+        "SELECT pg_create_logical_replication_slot('reports', 'pgoutput')",
+    );
+    let into = format!("{} dbname=a", server.connection());
+
+    let refused = restore(&cluster, &into, "--table t --as copy");
+    assert!(
+        refused.code != 0 && refused.stderr.contains("--republish"),
+        "{}",
+        refused.stderr
+    );
+    assert_eq!(server.query_in("a", "SELECT to_regclass('copy') IS NULL"), "t");
+    let _ = restore(&cluster, &into, "--table t --as copy --republish").ok();
+    assert_eq!(server.query_in("a", "TABLE copy"), "1");
+
+    let replace = || restore(&cluster, &server.connection(), "--database a --replace");
+    assert_reports(replace(), CONFLICT, "\"reports\"");
+    server.execute("SELECT pg_drop_replication_slot('reports')");
+    let _ = replace().ok();
+}
+
+#[test]
+fn restored_cron_jobs_wait_for_the_printed_statement() {
+    let settings = "shared_preload_libraries = pg_cron\ncron.database_name = a";
+    let setup = "CREATE EXTENSION pg_cron; SELECT cron.schedule('0 0 1 1 *', 'SELECT ' || n) FROM generate_series(1, 2) n;
+        UPDATE cron.job SET active = false WHERE jobid = 1";
+    let (cluster, _original, base) = dumped(settings, setup);
+    let mut target = Server::init_small(base.path(), "target");
+    target.configure(settings);
+    target.start();
+
+    let restored = restore(&cluster, &target.connection(), "--database a").ok();
+    let active = || {
+        target.query_in(
+            "a",
+            "SELECT string_agg(active::text, ' ' ORDER BY jobid) FROM cron.job",
+        )
+    };
+    assert_eq!(active(), "false false");
+    let text = restored.text() + &restored.stderr;
+    let statement = text
+        .split('`')
+        .find(|part| part.starts_with("UPDATE"))
+        .expect(&text);
+    target.query_in("a", statement);
+    assert_eq!(active(), "false true");
+}

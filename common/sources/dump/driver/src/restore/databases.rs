@@ -68,7 +68,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     }
     for step in steps.iter().filter(|step| step.exists && has_definitions) {
         let name = step.name;
-        let mut effects = side_effects::of_replaced_database(&client, name)?;
+        let mut effects = Vec::from_iter(side_effects::of_replaced_database(&client, name)?);
         if step.is_streamed {
             effects.push(
                 "the replacement disconnects the agent's stream, whose own slot is dropped automatically; protection \

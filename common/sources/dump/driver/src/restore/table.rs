@@ -253,6 +253,7 @@ fn copy_tables(
         rename: options.rename.clone(),
         replace: options.replace,
         no_owner: options.no_owner,
+        republish: options.republish,
         triggers: options.triggers,
         search_path: options.search_path.clone(),
     };

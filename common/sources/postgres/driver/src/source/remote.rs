@@ -93,7 +93,7 @@ async fn stream_obstacles(session: Session, slot: &str) -> Result<Vec<Finding>> 
         (
             column(&row, 2)?,
             "max_slot_wal_keep_size",
-            "it is unlimited, so the agent's slot could fill the server's disk",
+            "it is unlimited, so the agent's slot would end with every lost connection",
             "set it to about half of the free space; it limits every slot. For example: ALTER SYSTEM SET \
              max_slot_wal_keep_size = '10GB'; SELECT pg_reload_conf();",
         ),

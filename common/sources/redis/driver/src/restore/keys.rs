@@ -5,24 +5,23 @@
 use super::{
     backup::Backup,
     program::{Program, list},
-    written::WrittenKeys,
 };
-use holdfast_core::{HasKind as _, format_size};
+use holdfast_core::{ErrorKind, HasKind as _, format_size};
 use holdfast_redis::{
     Client, Connection, InstanceConfig, ReadFrom, RedisError, cluster::slot_of, cmd, scan::KeyScan,
     topology::Topology,
 };
 use holdfast_restore::{
     RestoreError, Result,
-    owned_dir::Dir,
     restorer::{Report, RestoreJob},
-    target_dir,
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// The number of commands that are sent before their replies are read.
 pub(super) const PIPELINE_LEN: usize = 128;
+/// Keys need this fraction more memory than `MEMORY USAGE` reports, for hash tables and buffers.
+const MEMORY_MARGIN_DIVISOR: u64 = 4;
 
 /// Selects the keys to restore.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -36,16 +35,23 @@ pub struct KeySelection {
     pub replace: bool,
 }
 
+impl KeySelection {
+    /// The selected databases that have keys. The highest is first, so that a target with too few databases fails before the
+    /// first write.
+    fn databases(&self, source: &mut Connection) -> Result<Vec<u32>, RedisError> {
+        let all = source.info()?.keyspace().into_keys().rev();
+        Ok(all
+            .filter(|database| self.database.is_none_or(|wanted| wanted == *database))
+            .collect())
+    }
+}
+
 #[derive(Default)]
 struct Counts {
     matched: u64,
     restored: u64,
     skipped: u64,
     expired: u64,
-    /// The size of the matching keys in their serialised form.
-    bytes: u64,
-    /// The restored keys, if the target can evict them.
-    written: Option<WrittenKeys>,
 }
 
 pub(super) fn restore(
@@ -63,26 +69,23 @@ pub(super) fn restore(
         job.check_stored(&[])?;
     }
     let mut counts = Counts::default();
-    // Empty if no target server evicts keys. Otherwise record the written keys, to count the evicted ones later.
-    let evictions_before = Target::connect(&client)?.evictions()?;
-    if !evictions_before.is_empty() && !dry_run {
-        counts.written = Some(WrittenKeys::create(&Dir {
-            fd: target_dir::make(&job.dir, target_dir::PRIVATE, None)?,
-            path: job.dir.clone(),
-        })?);
-    }
     let copied = backup.load_each_shard(job, &program, |server| {
         counts.expired += server.expired_keys;
         // Loading can outlast the target's idle timeout, so the connections are opened afterwards.
-        Ok(Target::connect(&client)?.copy(&mut server.connection, selection, dry_run, &mut counts)?)
+        let mut target = Target::connect(&client)?;
+        target.check_memory(&mut server.connection, selection)?;
+        let evictions = target.evictions()?;
+        target.copy(&mut server.connection, selection, dry_run, &mut counts)?;
+        if !dry_run {
+            target.refuse_evictions(&evictions)?;
+        }
+        Ok(())
     });
     let Counts {
         matched,
-        mut restored,
+        restored,
         skipped,
         expired,
-        bytes,
-        written,
     } = counts;
     match copied {
         Err(error) if matched > 0 && !dry_run => {
@@ -112,38 +115,11 @@ pub(super) fn restore(
             "{expired} keys of the snapshot have expired and were not considered"
         ));
     }
-    if dry_run && let Some(free) = Target::connect(&client)?.memory_below_limit()? {
-        notes.push(format!(
-            "the target refuses writes at maxmemory and has {} left, while the matching keys need more than {}; the restore \
-             fails if they do not fit",
-            format_size(free),
-            format_size(bytes)
-        ));
-    }
-    let mut evicted = 0;
-    if let Some(written) = written {
-        // The keys are already written, so a failure here does not fail the restore.
-        match count_evictions(&client, &evictions_before, written) {
-            Ok((0, _)) => {}
-            Ok((evicted_count, missing)) => {
-                evicted = evicted_count;
-                restored = restored.saturating_sub(missing.as_ref().map_or(0, |missing| *missing));
-                notes.push(eviction_note(evicted_count, missing));
-            }
-            Err(error) => notes.push(format!("cannot check whether the server evicted keys: {error}")),
-        }
-    } else if !evictions_before.is_empty() {
-        notes.push("the target evicts keys when it reaches maxmemory, so a restore can displace existing and restored keys".into());
-    }
     Ok(Report {
         summary: if dry_run {
             format!("{matched} keys match; none was written")
         } else {
-            let evictions = match evicted {
-                0 => String::new(),
-                _ => format!("; the server evicted {evicted} keys meanwhile"),
-            };
-            format!("restored {restored} of {matched} matching keys{evictions}")
+            format!("restored {restored} of {matched} matching keys")
         },
         notes,
         counts: [
@@ -151,49 +127,12 @@ pub(super) fn restore(
             ("keys_restored", restored),
             ("keys_skipped", skipped),
             ("keys_expired", expired),
-            ("keys_evicted", evicted),
+            // An eviction is an error.
+            ("keys_evicted", 0),
         ]
         .into(),
         ..Report::default()
     })
-}
-
-/// Returns the number of keys that the target has evicted since the counters `before` were read, and the number of
-/// written keys that it no longer has. The second count can fail on its own, so it has its own `Result`.
-fn count_evictions(
-    client: &Client,
-    before: &BTreeMap<String, u64>,
-    written: WrittenKeys,
-) -> Result<(u64, Result<u64, RedisError>), RedisError> {
-    let mut target = Target::connect(client)?;
-    let count_evicted = |target: &mut Target| {
-        let increase =
-            |(address, count): (String, u64)| count.saturating_sub(*before.get(&address).unwrap_or(&count));
-        Ok::<_, RedisError>(
-            target
-                .evictions()?
-                .into_iter()
-                .map(increase)
-                .fold(0, u64::saturating_add),
-        )
-    };
-    if count_evicted(&mut target)? == 0 {
-        return Ok((0, Ok(0)));
-    }
-    let missing = target.count_missing(written);
-    // Count again, because the queries can cause evictions too. Reconnect, because a failure leaves unread replies.
-    Ok((count_evicted(&mut Target::connect(client)?)?, missing))
-}
-
-fn eviction_note(evicted: u64, missing: Result<u64, RedisError>) -> String {
-    let lost = match missing {
-        Ok(missing) => format!("{missing} of the written keys are gone"),
-        Err(error) => format!("some written keys may be gone, but cannot be counted ({error})"),
-    };
-    format!(
-        "the server reached maxmemory and evicted {evicted} keys, which can include existing ones; {lost}; raise maxmemory \
-         and repeat the restore"
-    )
 }
 
 /// Refuses a target that cannot load the snapshot's data. Then selects the program for the temporary server, whose
@@ -220,8 +159,8 @@ pub(super) fn select_program(client: &Client, backup: &Backup, programs: &[PathB
 pub(super) struct Target {
     topology: Topology,
     pub connections: Vec<Connection>,
-    /// For each unread reply, the index of its connection and the key's name.
-    pending: Vec<(usize, Vec<u8>)>,
+    /// For each unread reply, the index of its connection.
+    pending: Vec<usize>,
 }
 
 impl Target {
@@ -246,10 +185,7 @@ impl Target {
         dry_run: bool,
         counts: &mut Counts,
     ) -> Result<(), RedisError> {
-        let mut databases = source.info()?.keyspace();
-        databases.retain(|database, _| selection.database.is_none_or(|wanted| wanted == *database));
-        // Copy the highest database first, so that a target with too few databases fails before the first write.
-        for database in databases.into_keys().rev() {
+        for database in selection.databases(source)? {
             source.query::<()>(cmd("SELECT").arg(database))?;
             let mut scan = KeyScan::new(&selection.pattern);
             // Select the database on the target only if it has a matching key.
@@ -260,16 +196,15 @@ impl Target {
                     is_selected = true;
                 }
                 counts.matched += 1;
-                counts.bytes += key.serialised_len() as u64;
                 if !dry_run {
                     let command = key.restore_command(selection.replace);
-                    self.send(key.name, &command)?;
+                    self.send(&key.name, &command)?;
                 }
                 if self.pending.len() == PIPELINE_LEN {
-                    self.read_replies(database, counts)?;
+                    self.read_replies(counts)?;
                 }
             }
-            self.read_replies(database, counts)?;
+            self.read_replies(counts)?;
         }
         Ok(())
     }
@@ -291,50 +226,80 @@ impl Target {
         Ok(counters)
     }
 
-    /// The memory that is left on the servers that refuse writes at their limit; `None` if there are none.
-    pub fn memory_below_limit(&mut self) -> Result<Option<u64>, RedisError> {
-        let mut free = None;
+    /// Fails if a server has evicted keys since [`Self::evictions`] returned `before`.
+    pub fn refuse_evictions(&mut self, before: &BTreeMap<String, u64>) -> Result<(), RedisError> {
+        if before.is_empty() || self.evictions()? == *before {
+            return Ok(());
+        }
+        let message =
+            "the target has reached maxmemory and has evicted keys; raise maxmemory, and repeat the command";
+        Err(RedisError::new(ErrorKind::NoSpace, message))
+    }
+
+    /// Refuses keys that would take a server to its `maxmemory`, where it evicts other keys or refuses writes.
+    pub fn check_memory(
+        &mut self,
+        source: &mut Connection,
+        selection: &KeySelection,
+    ) -> Result<(), RedisError> {
+        let mut free = Vec::new();
         for connection in &mut self.connections {
             let info = connection.info()?;
-            if info.number("maxmemory") > 0 && info.text("maxmemory_policy") == "noeviction" {
-                *free.get_or_insert(0) += info
-                    .number("maxmemory")
-                    .saturating_sub(info.number("used_memory"));
+            let used = (info.number("used_memory")).saturating_sub(info.number("mem_not_counted_for_evict"));
+            let limit = Some(info.number("maxmemory")).filter(|limit| *limit > 0);
+            free.push(limit.map(|limit| limit.saturating_sub(used)));
+        }
+        if free.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        let sizes = self.measure_missing_keys(source, selection)?;
+        for ((connection, free), size) in self.connections.iter().zip(free).zip(sizes) {
+            let needed = size + size / MEMORY_MARGIN_DIVISOR;
+            if let Some(free) = free.filter(|free| needed > *free) {
+                let message = format!(
+                    "the keys need about {}, but {} has only {} left below maxmemory; raise maxmemory, or select fewer keys",
+                    format_size(needed),
+                    connection.address(),
+                    format_size(free)
+                );
+                return Err(RedisError::new(ErrorKind::NoSpace, message));
             }
         }
-        Ok(free)
+        Ok(())
     }
 
-    /// Counts the written keys that no longer exist on the target.
-    fn count_missing(&mut self, written: WrittenKeys) -> Result<u64, RedisError> {
-        let (mut missing, mut selected) = (0, 0);
-        for key in written.read()? {
-            let (database, name) = key?;
-            if database != selected || self.pending.len() == PIPELINE_LEN {
-                missing += self.read_missing()?;
+    /// For each server, the memory that `source` uses for the selected keys that the server lacks.
+    fn measure_missing_keys(
+        &mut self,
+        source: &mut Connection,
+        selection: &KeySelection,
+    ) -> Result<Vec<u64>, RedisError> {
+        let mut sizes = vec![0; self.connections.len()];
+        for database in selection.databases(source)? {
+            source.query::<()>(cmd("SELECT").arg(database))?;
+            let mut scan = KeyScan::new(&selection.pattern);
+            while let Some(names) = scan.next_names(source)? {
+                if !names.is_empty() {
+                    self.select(database)?;
+                }
+                for name in &names {
+                    source.send(&cmd("MEMORY").arg("USAGE").arg(name).get_packed_command())?;
+                    self.send(name, &cmd("EXISTS").arg(name).get_packed_command())?;
+                }
+                for index in self.pending.drain(..) {
+                    let size: Option<u64> = source.receive("MEMORY")?;
+                    if !self.connections[index].receive::<bool>("EXISTS")? {
+                        sizes[index] += size.unwrap_or(0);
+                    }
+                }
             }
-            if database != selected {
-                self.select(database)?;
-                selected = database;
-            }
-            let command = cmd("EXISTS").arg(&name).get_packed_command();
-            self.send(name, &command)?;
         }
-        Ok(missing + self.read_missing()?)
-    }
-
-    /// Reads the pending `EXISTS` replies, and counts the negative ones.
-    fn read_missing(&mut self) -> Result<u64, RedisError> {
-        let mut missing = 0;
-        for (index, _) in self.pending.drain(..) {
-            missing += u64::from(!self.connections[index].receive::<bool>("EXISTS")?);
-        }
-        Ok(missing)
+        Ok(sizes)
     }
 
     /// Sends a command to the primary that owns the key.
-    fn send(&mut self, name: Vec<u8>, command: &[u8]) -> Result<(), RedisError> {
-        let slot = slot_of(&name);
+    fn send(&mut self, name: &[u8], command: &[u8]) -> Result<(), RedisError> {
+        let slot = slot_of(name);
         // Outside a cluster there is one shard, and it lists no slots.
         let index = self
             .topology
@@ -347,19 +312,14 @@ impl Target {
                     .any(|(first, last)| (*first..=*last).contains(&slot))
             })
             .unwrap_or(0);
-        self.pending.push((index, name));
+        self.pending.push(index);
         self.connections[index].send(command)
     }
 
-    fn read_replies(&mut self, database: u32, counts: &mut Counts) -> Result<(), RedisError> {
-        for (index, name) in self.pending.drain(..) {
+    fn read_replies(&mut self, counts: &mut Counts) -> Result<(), RedisError> {
+        for index in self.pending.drain(..) {
             match self.connections[index].receive("RESTORE") {
-                Ok(()) => {
-                    counts.restored += 1;
-                    if let Some(written) = &mut counts.written {
-                        written.add(database, &name)?;
-                    }
-                }
+                Ok(()) => counts.restored += 1,
                 Err(error) if error.code() == Some("BUSYKEY") => counts.skipped += 1,
                 Err(error) => return Err(error),
             }

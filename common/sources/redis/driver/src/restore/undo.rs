@@ -7,10 +7,10 @@
 use super::{
     ReplayOptions,
     backup::Backup,
-    keys::{PIPELINE_LEN, Target, select_program},
+    keys::{KeySelection, PIPELINE_LEN, Target, select_program},
     program::order_for_replay,
 };
-use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis, count_of, exact_time, format_size};
+use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis, count_of, exact_time};
 use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
 use holdfast_redis::{
     Client, Connection, InstanceConfig, RedisError, cmd,
@@ -126,7 +126,6 @@ pub async fn run(base: &Snapshot, dir: PathBuf, options: RestoreOptions, request
             newer: HashMap::new(),
             deleted: 0,
             counters: 0,
-            bytes: 0,
             undone: Undone::default(),
         };
         undo.run(job)
@@ -194,15 +193,12 @@ struct Undo<'u> {
     deleted: u64,
     /// The number of recreated keys whose number is lower than before.
     counters: u64,
-    /// The serialised size of the restored keys.
-    bytes: u64,
     undone: Undone,
 }
 
 impl Undo<'_> {
     fn run(mut self, job: &mut RestoreJob<'_>) -> Result<Undone> {
-        let mut target = self.connect()?;
-        let (free, evicts) = (target.memory_below_limit()?, !target.evictions()?.is_empty());
+        self.connect()?;
         let (flushes, database) = self.find_flushes(job)?;
         // The newest value of a key takes precedence.
         for flush in flushes.iter().rev() {
@@ -228,11 +224,6 @@ impl Undo<'_> {
                 format!("not restored: {keys} that existed again and then expired or were deleted; --again includes them")
             }),
             (!self.commit).then(|| "the permission to write was not tested".to_owned()),
-            free.filter(|_| !self.commit).map(|free| {
-                let (free, needed) = (format_size(free), format_size(self.bytes));
-                format!("the target has {free} left below maxmemory, and the keys need more than {needed}")
-            }),
-            (evicts && !self.commit).then(|| "the target evicts keys at maxmemory; the undo stops if it does".to_owned()),
         ];
         let outcome = &mut self.undone.outcome;
         outcome.notes.extend(notes.into_iter().flatten());
@@ -410,6 +401,12 @@ impl Undo<'_> {
         flush: StreamPosition,
         database: u32,
     ) -> Result<()> {
+        let selection = KeySelection {
+            pattern: "*".into(),
+            database: Some(database),
+            replace: false,
+        };
+        target.check_memory(source, &selection)?;
         source.query::<()>(cmd("SELECT").arg(database))?;
         target.connections[0].query::<()>(cmd("SELECT").arg(database))?;
         let evictions = target.evictions()?;
@@ -427,10 +424,9 @@ impl Undo<'_> {
                     database,
                 )?;
                 bytes = 0;
-                if self.commit && !evictions.is_empty() && target.evictions()? != evictions {
-                    let message = "the target has reached maxmemory and evicts keys; raise maxmemory, and repeat the \
-                                   command with --again";
-                    return Err(RedisError::new(ErrorKind::NoSpace, message).into());
+                if self.commit {
+                    (target.refuse_evictions(&evictions))
+                        .map_err(|error| error.with_advice("add --again"))?;
                 }
             }
             if is_finished {
@@ -486,7 +482,6 @@ impl Undo<'_> {
                 Some(Err(error)) if error.code() == Some("BUSYKEY") => recreated.push((key.name, RECREATED)),
                 Some(Err(error)) => return Err(error.into()),
                 Some(Ok(())) | None => {
-                    self.bytes += key.serialised_len() as u64;
                     let item = self.item(database);
                     item.restored += 1;
                     if item.examples.len() < EXAMPLES_MAX {

@@ -65,6 +65,7 @@ pub(super) struct Fields {
     rename: String,
     triggers: String,
     no_owner: String,
+    republish: String,
     replace: String,
     password_file: String,
     tls_ca_file: String,
@@ -177,6 +178,7 @@ impl Fields {
         for (name, value) in [
             ("bundle", &self.bundle),
             ("no-owner", &self.no_owner),
+            ("republish", &self.republish),
             ("replace", &self.replace),
             ("accept-loss", &self.accept_loss),
             ("start", &self.start),

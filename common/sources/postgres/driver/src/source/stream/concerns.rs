@@ -11,8 +11,6 @@ use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION, quote};
 const FREE_SPACE_DIVISOR: u64 = 4;
 /// Without a limit or a view of the disk, the agent drops a slot that retains more than this.
 const UNBOUNDED_BYTES_MAX: u64 = 4 << 30;
-/// The suggested slot limit in MiB when the free space is unknown.
-const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
 const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
 
 /// Findings by severity.
@@ -34,17 +32,6 @@ pub(super) fn streaming_findings(view: &ServerView, slot: &str, is_synchronous: 
         ));
     }
     check_retention(view, slot, &mut found);
-    if view.is_unbounded {
-        found.warnings.push(finding(
-            "max_slot_wal_keep_size",
-            "it is unlimited, and the agent cannot see the server's free space: if streaming stops, the slot retains \
-             WAL until the disk is full and the server stops",
-            format!(
-                "set it to about half of the free space, on the server's command line if it is set there, or with:\n{}",
-                alter_system("max_slot_wal_keep_size", &format!("{DEFAULT_LIMIT_MIB}MB"))
-            ),
-        ));
-    }
     if is_synchronous {
         check_synchronous(view, slot, &mut found);
     } else if view.standby_names.lists(slot) {
@@ -63,7 +50,7 @@ pub(super) fn is_excessive(last: &ServerView, view: &ServerView) -> bool {
             Some((disk, before)) => {
                 disk.free < before.free.min(disk.stream_reserve()) && view.retained_bytes > disk.free / 2
             }
-            None => view.is_unbounded && view.retained_bytes > UNBOUNDED_BYTES_MAX,
+            None => view.slot_limit.is_none() && view.retained_bytes > UNBOUNDED_BYTES_MAX,
         }
 }
 
@@ -231,13 +218,11 @@ mod tests {
         ServerView {
             is_standby: false,
             data_directory: Some("/srv/pg".into()),
-            is_unbounded: false,
             segment_size: SegmentSize::MIN,
             slot_state: SlotState::Retains(Lsn(1)),
             retained_bytes: 100,
             slot_limit: Some(50 * GIB),
             disk: disk(100 * GIB),
-            is_local: true,
             keeps_wal: false,
             started_at: None,
             standby_names: StandbyNames::parse("agent"),
@@ -326,9 +311,10 @@ mod tests {
     #[test]
     fn a_slot_is_temporary_unless_its_limit_fits_the_disk() {
         assert!(settings_findings(&healthy()).is_empty());
-        for slot_limit in [None, Some(200 * GIB)] {
+        for (slot_limit, disk) in [(None, None), (None, disk(GIB)), (Some(200 * GIB), disk(GIB))] {
             let view = ServerView {
                 slot_limit,
+                disk,
                 ..healthy()
             };
             assert!(view.needs_temporary_slot());

@@ -1,7 +1,7 @@
 //! Creates the slot of a source, and releases it before it fills the server's disk.
 //!
-//! A slot is permanent only if `max_slot_wal_keep_size` bounds it, or the agent cannot see the server's disk. Otherwise it
-//! is temporary, because nothing would release it while the agent is stopped.
+//! A slot is permanent only if `max_slot_wal_keep_size` bounds it. Otherwise it is temporary, because nothing would release
+//! it while the agent is stopped.
 
 use super::{
     concerns::is_excessive,

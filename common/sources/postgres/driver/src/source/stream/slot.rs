@@ -77,14 +77,10 @@ pub(super) struct ServerView {
     pub slot_limit: Option<u64>,
     /// The file system of `pg_wal`, if the agent can see it.
     pub disk: Option<Disk>,
-    /// Whether the server runs on this host, outside a container.
-    pub is_local: bool,
     /// Whether `wal_keep_size` retains WAL without a slot.
     pub keeps_wal: bool,
     /// When the server was started, as text.
     pub started_at: Option<String>,
-    /// Whether neither `max_slot_wal_keep_size` nor the agent, which cannot see the free space, bounds the slot.
-    pub is_unbounded: bool,
     pub standby_names: StandbyNames,
     pub synchronous_commit: String,
     /// The number of roles and databases whose `synchronous_commit` does not wait for standbys.
@@ -98,12 +94,12 @@ pub(super) struct ServerView {
 }
 
 impl ServerView {
-    /// Whether a permanent slot could fill the disk of a local server while the agent is stopped.
+    /// Whether a permanent slot could fill the server's disk while the agent is stopped.
     pub fn needs_temporary_slot(&self) -> bool {
         let capacity = self
             .disk
             .map_or(u64::MAX, |disk| disk.free.saturating_add(self.retained_bytes));
-        self.is_local && self.slot_limit.is_none_or(|limit| limit > capacity)
+        self.slot_limit.is_none_or(|limit| limit > capacity)
     }
 
     /// Whether the slot retains no more WAL than that of a stream that keeps up.
@@ -179,11 +175,8 @@ impl ServerView {
             },
             slot_limit,
             disk,
-            is_local: !settings.files.is_isolated(),
             keeps_wal: connection.show("wal_keep_size").await? != "0",
             started_at: None,
-            is_unbounded: is_space_unknown(&settings.files, slot_state != SlotState::Missing, disk)
-                && slot_limit.is_none(),
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
             async_commit_overrides: 0,
@@ -227,7 +220,6 @@ impl ServerView {
         let data_directory = files.data_dir(Path::new(column::<&str>(row, 1)?));
         let disk = wal_disk(data_directory.clone(), files, slot).await;
         Ok(Self {
-            is_unbounded: is_space_unknown(files, column(row, 3)?, disk) && unsigned_column(6)?.is_none(),
             is_standby: column(row, 0)?,
             data_directory,
             segment_size: SegmentSize::from_setting(column(row, 2)?)?,
@@ -239,7 +231,6 @@ impl ServerView {
             retained_bytes: unsigned_column(5)?.unwrap_or(0),
             slot_limit: unsigned_column(6)?,
             disk,
-            is_local: !files.is_isolated(),
             keeps_wal: column(row, 13)?,
             started_at: column(row, 14)?,
             standby_names: StandbyNames::parse(column(row, 7)?),
@@ -264,15 +255,6 @@ fn parse_limit(shown: &str) -> Option<u64> {
     [("", 20), ("MB", 20), ("GB", 30), ("TB", 40)]
         .into_iter()
         .find_map(in_unit)
-}
-
-/// Whether the agent cannot watch the server's disk. A mapped directory can be judged only once the slot exists.
-fn is_space_unknown(files: &ServerFiles, has_slot: bool, disk: Option<Disk>) -> bool {
-    match files {
-        ServerFiles::AsReported => false,
-        ServerFiles::Mapped(_) => has_slot && disk.is_none(),
-        ServerFiles::Inaccessible => true,
-    }
 }
 
 /// The file system of the WAL. A mapped directory counts only if it holds the slot, because the space of another server's

@@ -37,6 +37,8 @@ const REWIND_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long archiving may delay a shutdown. The remaining files stay in `pg_wal`.
 const SHUTDOWN_DELAY_MAX: Duration = Duration::from_secs(5);
 const SHUTDOWN_POLL: Duration = Duration::from_millis(100);
+/// How long a push may take while unarchived WAL is about to fill the disk.
+const URGENT_PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exit code that aborts a recovery or terminates the archiver.
 const ABORT: u8 = 126;
 const FROZEN: &str = "it is not responding";
@@ -74,7 +76,8 @@ pub struct Fetch {
     pub accept_loss: bool,
 }
 
-/// Pushes a file and returns the exit code.
+/// Pushes a file and returns the exit code. A file that cannot be pushed is given up before the server's disk fills, which
+/// leaves a gap in the journal.
 pub async fn push(push: Push) -> u8 {
     // A command that runs in a data directory may push only the WAL of that server.
     let server = LocalServer::at(Path::new(".")).or_else(|| LocalServer::of(&push.path));
@@ -87,6 +90,15 @@ pub async fn push(push: Push) -> u8 {
             tokio::time::sleep(SHUTDOWN_POLL).await;
         }
     };
+    let is_backlog_excessive = || server.is_some_and(LocalServer::is_backlog_excessive);
+    let disk_endangered = async {
+        loop {
+            tokio::time::sleep(URGENT_PUSH_TIMEOUT).await;
+            if is_backlog_excessive() {
+                break;
+            }
+        }
+    };
     let is_stopped = server.is_some_and(LocalServer::is_stopped);
     let error = tokio::select! {
         biased;
@@ -97,7 +109,16 @@ pub async fn push(push: Push) -> u8 {
         () = tokio::time::sleep(PUSH_TIMEOUT) => failure("the request timed out; the server will retry"),
         () = shutdown_overdue => failure("archiving is delaying the shutdown; the file remains in pg_wal"),
         () = wait_until_frozen(&push.socket, server, REWIND_TIMEOUT), if is_stopped => failure(FROZEN),
+        () = disk_endangered => failure("archiving is too slow"),
     };
+    if is_backlog_excessive() {
+        message!(
+            "holdfast-agent: giving up {}, because unarchived WAL is about to fill the disk ({error}); take a backup when \
+             archiving works again",
+            push.path.display()
+        );
+        return 0;
+    }
     // With any other code, the archiver would delay the shutdown with up to five retries.
     report_error(&error, if shutdown_delay().is_some() { ABORT } else { 1 })
 }

@@ -1,6 +1,7 @@
 //! Determines from a data directory why `wal push` or `wal fetch` was called, and thus how long it may wait.
 
 use super::cluster_files::{CONTROL_PATH, read_control_file, read_postmaster};
+use holdfast_fs::Disk;
 use holdfast_postgres::{DbState, SettingsFile};
 use std::{
     fs::{self, File},
@@ -18,6 +19,9 @@ const TARGET_SETTINGS: [&str; 5] = [
 
 /// A file in the data directory that names a history file whose fetch has failed. Backups skip files with this prefix.
 const MISSED_HISTORY: &str = "pgsql_tmp.holdfast-missed-history";
+
+/// Up to this many files wait for an archiver that keeps up.
+const ORDINARY_BACKLOG_MAX: usize = 4;
 
 /// Why a file is fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +51,29 @@ impl LocalServer {
     pub fn at(dir: &Path) -> Option<Self> {
         let data_dir = dir.canonicalize().ok()?;
         Some(Self { data_dir }).filter(|server| server.has(CONTROL_PATH))
+    }
+
+    /// Whether the WAL that waits for `archive_command` is about to fill the disk of the running server.
+    pub fn is_backlog_excessive(&self) -> bool {
+        let wal_dir = self.data_dir.join("pg_wal");
+        let Some(disk) = Disk::at(&wal_dir)
+            .ok()
+            .filter(|disk| disk.free < disk.stream_reserve())
+        else {
+            return false;
+        };
+        let statuses = fs::read_dir(wal_dir.join("archive_status"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let sizes: Vec<u64> = statuses
+            .filter_map(|status| {
+                let name = status.file_name();
+                fs::metadata(wal_dir.join(name.to_str()?.strip_suffix(".ready")?)).ok()
+            })
+            .map(|file| file.len())
+            .collect();
+        sizes.len() > ORDINARY_BACKLOG_MAX && sizes.iter().sum::<u64>() > disk.free / 2 && !self.is_stopped()
     }
 
     /// Why a file is fetched to `path`; `None` if the data directory does not show it.
