@@ -161,17 +161,19 @@ pub(super) fn retention_releasing(
         });
     };
     let context = SourceContext::read(view, source, policy, &visible, now)?;
+    let elapsed_days = retired::days_since_end(view, source, policy, visible.first(), now)?;
 
     // On-change snapshots form a separate series, so that they never displace scheduled ones. Each series yields the
     // reasons for its snapshots in the order of `visible`.
     let apply_rules = |is_on_change: bool, rules: Rules| {
-        let candidates: Vec<RetentionCandidate> = visible
+        let stored = visible
             .iter()
             .filter(|snapshot| context.is_subject_to_rules(snapshot) && snapshot.is_on_change == is_on_change)
             .filter(|snapshot| !snapshot.is_extra)
-            .map(|snapshot| context.candidate(snapshot))
-            .collect();
-        retention_reasons(&candidates, &rules, policy.timetable.zone()).into_iter()
+            .map(|snapshot| context.candidate(snapshot));
+        let candidates = Vec::from_iter(elapsed_days.iter().copied().chain(stored));
+        let reasons = retention_reasons(&candidates, &rules, policy.timetable.zone());
+        reasons.into_iter().skip(elapsed_days.len())
     };
     let last = rules.last.max(ON_CHANGE_KEEP_LAST);
     let mut scheduled = apply_rules(false, rules);

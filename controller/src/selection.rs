@@ -1,7 +1,7 @@
 //! Gathers the catalog's information about snapshots for `holdfast_policy::selection`, which decides which one is
 //! restored.
 
-pub(crate) mod damage;
+pub(crate) mod gaps;
 
 use crate::{
     catalog::{

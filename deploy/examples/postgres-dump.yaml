@@ -12,4 +12,4 @@ postgres_dump:
   # all, schema or data.
   content: all
   # Whether to abort the dump when a migration waits for one of its locks.
-  yield_to_locks: false
+  yield_to_locks: true

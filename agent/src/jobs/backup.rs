@@ -4,7 +4,6 @@ use crate::kinds;
 use holdfast_core::{
     ChunkId, Code, ErrorKind, Fault, Name, Result, SnapshotId, SourceRef, UnixMillis, fault, limits,
 };
-use holdfast_driver_files::source::live::changed_files_note;
 use holdfast_engine::{
     engine::Outcome,
     job_context::{JobContext, Phase, or_interruption, succeeded},
@@ -13,14 +12,15 @@ use holdfast_engine::{
     remote::data_client,
     sources::{
         self, Capture, SnapshotWriter, SourceKind, Work, ancestors,
-        hooks::{Hooks, section_of},
+        hooks::{self, Hooks, section_of},
         measures,
     },
 };
+use holdfast_job::gap::{self, Cause, Gap};
 use holdfast_net::{client::Connection, retry::Backoff, status::from_status};
 use holdfast_proto::v1::{
     CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
-    RunStats, StreamPosition,
+    Problem, RunStats, StreamPosition,
 };
 use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
 use std::{
@@ -52,6 +52,8 @@ pub struct BackupOutcome {
     pub warnings: Vec<String>,
     /// How the backup has left an application stopped or unreachable.
     pub disruptions: Vec<String>,
+    /// The gaps of the snapshot, besides what could not be read.
+    pub gaps: Vec<Gap>,
 }
 
 /// Backs up a source, running its hooks before and after.
@@ -242,6 +244,25 @@ async fn open_session(
     }
 }
 
+/// Adds the gaps that do not depend on the source's kind, and bounds their number.
+fn with_all_gaps(mut outcome: Outcome, missing_hooks: Option<Gap>) -> Outcome {
+    let mut gaps = Vec::from_iter(missing_hooks);
+    gaps.append(&mut outcome.gaps);
+    for dir in &outcome.busy_server_dirs {
+        let dir = String::from_utf8_lossy(dir);
+        if !gaps
+            .iter()
+            .any(|gap| gap.cause == Cause::RunningServer && dir.starts_with(&gap.item))
+        {
+            let text =
+                format!("a database server changed {dir} while it was read; pause it during the backup");
+            gaps.push(Gap::new(Cause::RunningServer, dir, text));
+        }
+    }
+    outcome.gaps = gap::bounded(gaps);
+    outcome
+}
+
 /// Facts about the source's settings that are recorded with the snapshot.
 struct SnapshotLabels {
     /// The source kind to record in the root object.
@@ -276,6 +297,15 @@ impl BackupRun<'_> {
     /// Captures and commits the source, and repeats both while the controllers report missing chunks.
     async fn execute(&self, capture: &mut dyn Capture) -> Result<BackupOutcome> {
         let parent = self.parent()?;
+        let (config, state) = (&self.context.config, &self.context.state);
+        // The nodes of a database cluster take turns, and each has its own hooks.
+        if let Some(parent) = &parent
+            && capture.instance_id().is_none()
+            && self.source.agent == state.membership.name
+        {
+            hooks::inherit(state, &parent.root)?;
+        }
+        let missing_hooks = hooks::gap(config, state, self.source);
         let stats = Arc::clone(&self.context.stats);
         let started = Instant::now();
         let mut missing = HashSet::new();
@@ -291,7 +321,7 @@ impl BackupRun<'_> {
                 parent: parent.as_ref().map(|parent| &parent.root),
                 missing: &missing,
             };
-            let outcome = &capture.read(&writer).await?;
+            let outcome = &with_all_gaps(capture.read(&writer).await?, missing_hooks.clone());
             // After a cancellation, the post-hook may already have run, so the last reads may be inconsistent with the
             // earlier ones. Do not commit them.
             if self.context.is_cancelled() {
@@ -320,10 +350,6 @@ impl BackupRun<'_> {
                             "skipped {kits} with a recovery kit or an administrator's keys, which no backup may contain"
                         ));
                     }
-                    notes.extend(changed_files_note(
-                        outcome,
-                        stats.files_changing.load(Ordering::Relaxed),
-                    ));
                     return Ok(BackupOutcome {
                         snapshot,
                         stats: stats.snapshot(),
@@ -331,6 +357,7 @@ impl BackupRun<'_> {
                         notes,
                         warnings: capture.warnings(),
                         disruptions: outcome.disruptions.clone(),
+                        gaps: outcome.gaps.clone(),
                     });
                 }
                 CommitOutcome::MissingChunks(missing_ids) => {
@@ -420,6 +447,10 @@ impl BackupRun<'_> {
         if let (Some(kind), Some(first)) = (&self.labels.kind, sealed.trees.first_mut()) {
             first.entry.tree_attributes().source_kind = Some(kind.clone());
         }
+        let hooks = section_of(&self.context.config, &self.context.state, self.source);
+        if let (Some(_), Some(first)) = (hooks, sealed.trees.first_mut()) {
+            first.entry.tree_attributes().has_hooks = true;
+        }
         match capture.foreign_owner() {
             Some(name) => ancestors::record_foreign_owner(&mut sealed, name),
             None if capture.has_host_owners() => {
@@ -449,13 +480,18 @@ impl BackupRun<'_> {
         state_at: Option<UnixMillis>,
         selection_hash: u64,
     ) -> Result<CommitOutcome> {
+        let gaps = outcome.gaps.iter().map(|gap| Problem {
+            path: gap.item.clone().into(),
+            reason: gap.stored_reason(),
+        });
         let request = CommitRequest {
             session: self.session.session.clone(),
             root: root.into(),
             stats: Some(self.context.stats.snapshot()),
             problems: outcome.problems.clone(),
             file_counts: outcome.file_counts.clone(),
-            left_out: outcome.mounts_left_out.clone(),
+            // The controller truncates this list, so the gaps come first.
+            left_out: gaps.chain(outcome.mounts_left_out.clone()).collect(),
             unused_excludes: outcome.unused_excludes.clone(),
             partial,
             wal: outcome.wal.clone(),

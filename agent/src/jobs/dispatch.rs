@@ -3,7 +3,7 @@
 use super::{backup, low_priority};
 use crate::{
     actions,
-    restore::{by_kind, host, job, test_restore, undo},
+    restore::{by_kind, configuration, host, job, test_restore, undo},
 };
 use holdfast_core::{Code, Fault, Result, SourceRef, fault};
 use holdfast_driver_postgres::jobs::cluster;
@@ -72,7 +72,14 @@ async fn dispatch(
         }
         Some(Kind::Restore(spec)) => job::run(context, &source_of(offer)?, spec).await,
         Some(Kind::ClusterRestore(spec)) => {
-            cluster::run(context, &source_of(offer)?, spec, !offer.may_start_privately).await
+            let (source, is_plan_step) = (source_of(offer)?, !offer.may_start_privately);
+            let notes = match is_plan_step {
+                true => Box::pin(configuration::prepare(context, &source, spec)).await?,
+                false => Vec::new(),
+            };
+            let mut result = cluster::run(context, &source, spec, is_plan_step).await?;
+            result.findings.extend(sources::findings(Code::Note, notes));
+            Ok(result)
         }
         Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
         Some(Kind::Undo(work)) => Box::pin(undo::run(context, &source_of(offer)?, work)).await,
@@ -98,6 +105,10 @@ fn backup_result(outcome: backup::BackupOutcome) -> JobResult {
         snapshot: outcome.snapshot.as_bytes().to_vec().into(),
         stats: Some(outcome.stats),
         findings: sources::findings(Code::Disruption, outcome.disruptions)
+            .chain(sources::findings(
+                Code::Gap,
+                outcome.gaps.into_iter().map(|gap| gap.text).collect(),
+            ))
             .chain(sources::findings(Code::Warning, outcome.warnings))
             .chain(sources::findings(Code::Note, outcome.notes))
             .collect(),

@@ -18,6 +18,7 @@ use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase},
     restore_job::{self, RECOVERED_DIRS},
+    sources::hooks,
 };
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobResult, RestoreSpec, job_offer::Work};
 use rustix::fs::{Mode, OFlags, fchmod, openat};
@@ -60,6 +61,9 @@ pub(crate) async fn run(
     context.set_phase(Phase::Restore);
     let opened = restore_job::open(context, restore_job::snapshot_id(id)?).await?;
     opened.check_source(source)?;
+    if !matches!(offer.work, Some(Work::ClusterRestore(_))) {
+        hooks::inherit(&context.state, opened.snapshot.root())?;
+    }
     if let Some(Work::Restore(spec)) = &offer.work {
         return files::run(context, consent, &opened.snapshot, spec)
             .await

@@ -49,14 +49,10 @@ pub fn parse_at(text: &str) -> Result<At> {
     if let Ok(id) = text.parse() {
         return Ok(At::Snapshot(id));
     }
-    if let Some(time) = parse_time(text) {
+    if let Some(time) = crate::time::parse(text)? {
         let millis =
             u64::try_from(time.as_millisecond()).map_err(|_| invalid(format!("{text:?} is before 1970")))?;
         return Ok(At::Time(millis));
-    }
-    if lacks_zone(text) {
-        return Err(invalid(format!("{text:?} is ambiguous without a time zone"))
-            .with_hint("add a time zone: 2026-11-20T18:30:00Z, …+01:00 or …[Europe/Berlin]"));
     }
     Err(
         invalid(format!("{text:?} is not `latest`, a snapshot ID or a time"))
@@ -64,24 +60,9 @@ pub fn parse_at(text: &str) -> Result<At> {
     )
 }
 
-/// Whether the text is a date or time that is valid except for its missing time zone.
-pub fn lacks_zone(text: &str) -> bool {
-    parse_time(text).is_none()
-        && (text.parse::<jiff::civil::DateTime>().is_ok() || text.parse::<jiff::civil::Date>().is_ok())
-}
-
-/// Parses a time with an offset, a bracketed zone, or a trailing `UTC` or `Area/City`. Other zone abbreviations are
-/// ambiguous and yield `None`.
+/// Parses a time that is not ambiguous.
 pub fn parse_time(text: &str) -> Option<jiff::Timestamp> {
-    let zoned = match text.rsplit_once(' ') {
-        Some((time, zone)) if zone == "UTC" || (zone.contains('/') && !zone.contains('[')) => {
-            format!("{time}[{zone}]")
-        }
-        _ => text.to_owned(),
-    };
-    text.parse()
-        .or_else(|_| zoned.parse().map(|zoned: jiff::Zoned| zoned.timestamp()))
-        .ok()
+    crate::time::parse(text).ok().flatten()
 }
 
 /// Parses `SNAPSHOT` or `SOURCE@SNAPSHOT`, where `SNAPSHOT` is an ID.
@@ -139,7 +120,7 @@ mod tests {
         }
         for text in [
             "web1/uploads@",
-            "web1/uploads@yesterday",
+            "web1/uploads@someday",
             "web1@latest",
             "Web1/uploads",
             "a/b@latest@x",

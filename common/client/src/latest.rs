@@ -3,13 +3,11 @@
 //! The [`planner`] makes the choice. A [`Flaw`] is a reason to distrust a snapshot, and a [`Rule`] specifies which flaws
 //! are tolerated. This module converts the controller's snapshot rows for the planner, and its result into messages.
 
-pub(crate) mod damage;
-
 use crate::{
     Notice, Notices,
     address::At,
     format::{count_of, short_time},
-    losses,
+    gaps, losses,
     rows::SnapshotRow,
 };
 use holdfast_core::{
@@ -76,7 +74,7 @@ pub(crate) fn choose_by(
     };
     let selection = plan(eligible.iter().copied(), Request::new(rule, time), purpose).selection;
     if let Some(index) = selection.chosen {
-        let damage = damage::describe(eligible[index], all).filter(|_| purpose == Purpose::Restore);
+        let damage = gaps::describe_damage(eligible[index], all).filter(|_| purpose == Purpose::Restore);
         return Ok(Choice {
             snapshot: eligible[index].clone(),
             note: explain_choice(&eligible, index, &selection, rule, damage),
@@ -94,7 +92,7 @@ pub(crate) fn choose_by(
 }
 
 /// Whether a snapshot satisfies `at`, the part of an address after the `@`.
-fn matches_address(row: &SnapshotRow, at: At) -> bool {
+pub(crate) fn matches_address(row: &SnapshotRow, at: At) -> bool {
     match at {
         At::Latest => true,
         At::Time(time) => row.finished_millis <= time,
@@ -232,7 +230,7 @@ pub(crate) fn warn_of_doubts(row: &SnapshotRow, all: &[SnapshotRow], notices: &N
     if let Some(mut warning) = describe_avoided_flaw(row).or_else(refilled) {
         // The description of a lost item names its last copy.
         if row.lost_items.is_empty() {
-            warning = format!("{warning} ({})", damage::describe_last_intact(row, all));
+            warning = format!("{warning} ({})", gaps::describe_last_intact(row, all));
         }
         notices.once(Notice::Warning(warning));
     }
@@ -241,7 +239,7 @@ pub(crate) fn warn_of_doubts(row: &SnapshotRow, all: &[SnapshotRow], notices: &N
 
 /// Warns about the known damage within a snapshot. `all` has the snapshots of its source.
 fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
-    if let Some(damage) = damage::describe(row, all) {
+    if let Some(damage) = gaps::describe_damage(row, all) {
         notices.once(Notice::Warning(format!(
             "snapshot {} of {} {damage}",
             row.id, row.source
@@ -251,7 +249,7 @@ fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
 
 /// Converts a row into the input of the planner. Flaws that matter only for a restore are omitted for
 /// `Purpose::Examine`.
-fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
+pub(crate) fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
     let is_restore = purpose == Purpose::Restore;
     let last_test = if is_restore { row.last_test.as_ref() } else { None };
     Candidate {

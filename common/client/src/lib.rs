@@ -10,6 +10,7 @@ pub mod context;
 pub mod data;
 pub mod events;
 pub mod format;
+pub mod gaps;
 pub mod journal;
 pub mod keyring;
 pub mod latest;
@@ -21,6 +22,7 @@ pub mod restore;
 pub mod rows;
 pub mod search;
 mod streams;
+pub mod time;
 pub mod undo;
 
 pub use notice::{Notice, Notices};

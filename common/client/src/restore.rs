@@ -7,6 +7,7 @@ mod agent;
 mod archive;
 mod expired;
 mod local;
+mod older;
 mod recovery;
 mod request;
 mod resolved;
@@ -15,6 +16,7 @@ mod stream;
 pub use agent::AgentRestore;
 pub use holdfast_driver_postgres::restore::recovery_spec;
 pub use local::{LocalOutcome, LocalRestore, local_aside};
+pub use older::{OlderVersion, older_versions};
 pub use recovery::{Chosen, choose, choose_to};
 pub use request::{Action, FileOptions, RecoveryOptions, RestoreLayout, RestoreRequest};
 pub use resolved::{Changes, Resolved, directory, this_host};
@@ -69,7 +71,8 @@ pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<C
     // A source with items has no WAL, so only the snapshot is chosen.
     if request.scope != Scope::All && !request.recovery.has_target()? {
         let all = cluster.snapshots(Some(&request.address.source), false).await?;
-        if all.iter().any(|row| !row.lost_items.is_empty()) {
+        let is_partial_elsewhere = |row| losses::is_partial_elsewhere(row, &request.scope);
+        if (all.iter()).any(|row| !row.lost_items.is_empty() || is_partial_elsewhere(row)) {
             let resolving =
                 cluster.resolve_within(Purpose::Restore, &request.address, request.delete, &request.scope);
             let row = resolving.await?;

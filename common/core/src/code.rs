@@ -78,6 +78,8 @@ pub enum Code {
     Disruption,
     /// Where a restore has saved the files that it replaced.
     Saved,
+    /// The new snapshot lacks data, or its copy is doubtful.
+    Gap,
 }
 
 impl Code {

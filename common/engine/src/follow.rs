@@ -96,6 +96,12 @@ impl FollowerContext {
         within(READ_TIMEOUT, journal::journal_end(&self.shared.journal)).await
     }
 
+    /// Whether the journal has the WAL of another PostgreSQL cluster than this one.
+    pub async fn has_other_cluster(&self, system_id: u64) -> Result<bool> {
+        let recorded = within(READ_TIMEOUT, journal::system_id(&self.shared.journal)).await?;
+        Ok(![0, system_id].contains(&recorded))
+    }
+
     /// The current time on the controllers' clock.
     pub fn now(&self) -> UnixMillis {
         self.state.clock.now()

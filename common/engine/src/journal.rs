@@ -12,7 +12,7 @@ mod zeros;
 
 pub use pages::ArchivedFile;
 pub use resume::Resume;
-pub(crate) use resume::{journal_end, tail_end};
+pub(crate) use resume::{journal_end, system_id, tail_end};
 pub use sealing::{FileMetadata, PageFile, SealedFile, Sealing, piece_lengths};
 pub use session::{Journal, Journals, PageSession, Session, is_session_ended, wire, within};
 pub use shared::WriterOptions;

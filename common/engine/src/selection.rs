@@ -17,7 +17,8 @@ pub use entry_action::EntryAction;
 pub use excludes::Excludes;
 pub use headerless::has_lost_header;
 pub use links::is_system_path;
-pub use mounts::is_pseudo;
+pub(crate) use mounts::MountTable;
+pub use mounts::{MountKind, is_pseudo};
 pub(crate) use read_from::Absent;
 pub use rules::Rules;
 
@@ -30,7 +31,7 @@ use holdfast_core::{
 };
 use holdfast_fs::place_of;
 use holdfast_proto::v1::FilesSpec;
-use mounts::{MountPoints, MountTable};
+use mounts::MountPoints;
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use std::{
     ffi::OsStr,
@@ -65,6 +66,8 @@ pub struct Root {
     mounts: MountPoints,
     /// If the root is read from a file system snapshot, the mount points below the original.
     original_mounts: Option<MountPoints>,
+    /// In the same case, the original of `dir`.
+    pub(crate) original_dir: Option<OwnedFd>,
 }
 
 impl Root {
@@ -94,6 +97,7 @@ impl Root {
             first_pass: Default::default(),
             mounts: MountPoints::new(),
             original_mounts: None,
+            original_dir: None,
         })
     }
 }
@@ -276,6 +280,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
         first_pass: Default::default(),
         mounts: MountPoints::new(),
         original_mounts: None,
+        original_dir: None,
     };
     Ok((root, real_path))
 }

@@ -1,6 +1,7 @@
 //! Watches the directories of a source with inotify. It does not follow directories that are created later.
 
 use crate::selection::Selection;
+use crate::selection::{MountKind, MountTable};
 use holdfast_core::{Result, fault};
 use holdfast_proto::v1::FilesSpec;
 use holdfast_restore::{ExcludeRules, sqlite};
@@ -180,6 +181,7 @@ impl Watcher {
         let rules = ExcludeRules::new(lines.iter().map(String::as_str));
         let rules = Arc::new(rules.map_err(fault::invalid)?);
         let device = root.metadata().map_err(fault::io_at("inspect", root))?.dev();
+        let mounts = MountTable::read().below(root);
         let (mut pending, mut dir_count) = (vec![PathBuf::new()], self.scopes.len());
         while let Some(relative) = pending.pop() {
             let dir = root.join(&relative);
@@ -190,7 +192,9 @@ impl Watcher {
                 let is_watched = entry.file_type().is_ok_and(|kind| kind.is_dir())
                     && !is_excluded(&rules, &child, true)
                     && entry.path() != state_dir
-                    && (spec.cross_mounts || entry.metadata().is_ok_and(|dir| dir.dev() == device));
+                    && (spec.cross_mounts
+                        || mounts.get(&child).is_none_or(|kind| *kind == MountKind::Local)
+                        || entry.metadata().is_ok_and(|dir| dir.dev() == device));
                 if !is_watched {
                     continue;
                 }

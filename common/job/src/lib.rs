@@ -4,6 +4,7 @@
 
 pub mod event;
 pub mod finding;
+pub mod gap;
 pub mod restore;
 pub mod stored;
 pub mod undo;

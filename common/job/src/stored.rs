@@ -16,12 +16,20 @@ pub const SUSPICION: &str = "suspect backup: ";
 /// Occurs in a run's finding about something that a drill could not test.
 pub const NOT_TESTED: &str = "not tested";
 
+/// Starts the reason of a gap in a snapshot's `left_out`. The cause, a colon and the text follow.
+pub const GAP: &str = "gap ";
+/// Starts a run's finding about restored data that has a gap, or is not the newest.
+pub const INCOMPLETE: &str = "incomplete backup: ";
+/// Maximum number of characters with which the summary of a test restore describes damage.
+pub const DAMAGE_LEN_MAX: usize = 600;
+
 /// Why a snapshot lists a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathProblem {
     UnusableDatabase,
     LinkTarget,
     LostFiles,
+    Gap,
     Other,
 }
 
@@ -29,6 +37,8 @@ impl PathProblem {
     pub fn of(reason: &str) -> Self {
         if reason.starts_with(UNUSABLE_DATABASE) {
             Self::UnusableDatabase
+        } else if reason.starts_with(GAP) {
+            Self::Gap
         } else if reason.contains(LINK_TARGET) {
             Self::LinkTarget
         } else if reason.ends_with(LOST_FILES) {
@@ -42,6 +52,23 @@ impl PathProblem {
 /// Whether a finding of a run or a drill report is about a suspect backup.
 pub fn is_suspicion(finding: &str) -> bool {
     finding.contains(SUSPICION)
+}
+
+/// Whether a finding of a run is about restored data that has a gap, or is not the newest.
+pub fn is_incomplete(finding: &str) -> bool {
+    finding.starts_with(INCOMPLETE)
+}
+
+/// The path and the text of each finding in the `damage` of a test restore; `None` if other data may be damaged too.
+pub fn damaged_paths(damage: &str) -> Option<Vec<(&str, &str)>> {
+    if damage.chars().count() >= DAMAGE_LEN_MAX {
+        return None;
+    }
+    let findings = damage.split("; ").map(|finding| {
+        let (subject, _) = finding.split_once(": ")?;
+        subject.starts_with('/').then_some((subject, finding))
+    });
+    findings.collect()
 }
 
 /// Whether a finding of a run is about something that a drill could not test.

@@ -70,6 +70,20 @@ impl Policy {
         (shortest < length).then_some(unit)
     }
 
+    /// Sets `keep.within` to two periods of the shortest rule, if the policy would otherwise delete most of its backups
+    /// at once.
+    pub fn retain_every_run(&mut self) {
+        if self.retains_only_one_per().is_some()
+            && let Some(keep) = &mut self.keep
+        {
+            let length = keep.periods().next().map_or(DAY, |(.., length)| length);
+            keep.within = Some(match length {
+                ..DAY => format!("{}h", 2 * length / HOUR),
+                _ => format!("{}d", 2 * length / DAY),
+            });
+        }
+    }
+
     /// The schedule in a zone without clock changes.
     fn schedule_in_utc(&self) -> Option<Schedule> {
         Schedule::parse(self.schedule.as_deref()?, "UTC", 0).ok()

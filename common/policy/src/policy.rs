@@ -95,6 +95,9 @@ pub struct Policy {
     /// queues, which are often emptied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_anomalies: bool,
+    /// Set by `backup pause`: the policy from which this one differs only in starting no backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_from: Option<Name>,
 }
 
 /// What to do while a site in `after` is unavailable.
@@ -175,6 +178,7 @@ impl Policy {
             on_unavailable: OnUnavailable::Wait,
             max_lag: None,
             ignore_anomalies: false,
+            paused_from: None,
             test_restore: None,
             test_agent: None,
             schedule: Some("0 1 * * *".into()),
@@ -186,6 +190,21 @@ impl Policy {
                 recovery: Some("14d".into()),
                 ..Keep::default()
             }),
+        }
+    }
+
+    /// The same retention and copies under another name, without any backups.
+    #[must_use]
+    pub fn paused(&self, name: Name) -> Self {
+        Self {
+            name,
+            paused_from: Some(self.name.clone()),
+            schedule: None,
+            run_after: None,
+            adaptive: None,
+            spread: None,
+            window: None,
+            ..self.clone()
         }
     }
 

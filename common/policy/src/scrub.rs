@@ -39,6 +39,12 @@ impl ScrubSchedule {
         percent: 0,
     };
 
+    /// The default for a bucket, whose provider may charge for reads.
+    pub const OF_BUCKET: Self = Self {
+        period_days: 90,
+        percent: 100,
+    };
+
     /// Parses the settings `scrub_period` and `scrub_share`.
     pub fn parse(period: Option<&str>, share: Option<&str>) -> Result<Self, PolicyError> {
         let mut schedule = Self::default();

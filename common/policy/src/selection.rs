@@ -5,7 +5,7 @@
 //! *tolerates* some flaws, which are then only reported. Any other flaw makes `select` prefer an older snapshot.
 
 pub mod coverage;
-pub mod damage;
+pub mod gaps;
 pub mod planner;
 
 use crate::FileCountBaseline;

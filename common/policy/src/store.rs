@@ -68,7 +68,7 @@ pub struct StoreDocument {
     /// The time of day during which the store may catch up, such as 22:00-06:00.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     window: Option<String>,
-    /// Whether all data is read back every month. By default, this is not done for a bucket.
+    /// Whether all data is read back every month. By default, a bucket is read back every 90 days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scrub: Option<bool>,
     /// The period in which `scrub_share` of the data is read back, such as 90d. Implies `scrub`.
@@ -208,6 +208,12 @@ impl StoreDocument {
         self.scrub_schedule().cycle_days().is_some()
     }
 
+    /// Whether the store is scrubbed as a disk is, or as its settings specify.
+    pub fn has_chosen_scrub(&self) -> bool {
+        self.scrub
+            .unwrap_or(self.is_on_disk() || self.has_scrub_schedule())
+    }
+
     /// Whether `scrub_period` or `scrub_share` is set.
     pub fn has_scrub_schedule(&self) -> bool {
         self.scrub_period.is_some() || self.scrub_share.is_some()
@@ -215,11 +221,11 @@ impl StoreDocument {
 
     /// When the store's data is read back.
     pub fn scrub_schedule(&self) -> ScrubSchedule {
-        if !self
-            .scrub
-            .unwrap_or(self.is_on_disk() || self.has_scrub_schedule())
-        {
+        if self.scrub == Some(false) {
             return ScrubSchedule::OFF;
+        }
+        if !self.has_chosen_scrub() {
+            return ScrubSchedule::OF_BUCKET;
         }
         ScrubSchedule::parse(self.scrub_period.as_deref(), self.scrub_share.as_deref()).unwrap_or_default()
     }

@@ -360,7 +360,7 @@ impl Run {
         }
         if self.findings.len() < FINDINGS_MAX {
             self.findings.push(finding);
-        } else if (finding.is_blocking || finding.is_suspicion())
+        } else if (finding.is_blocking || finding.is_suspicion() || stored::is_incomplete(&finding.problem))
             && let Some(warning) = self.findings.iter_mut().rfind(|known| !known.is_blocking)
         {
             *warning = finding;

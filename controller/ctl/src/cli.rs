@@ -146,7 +146,7 @@ pub(crate) enum Command {
     /// Delete a source, group, agent, policy, store or plan.
     ///
     /// No snapshot is deleted; use `snapshot delete` for that. A source can be deleted only when it has none left. To
-    /// stop its backups instead, use `policy set none --source SOURCE`.
+    /// stop its backups instead, use `backup pause SOURCE`.
     #[command(after_help = examples::DELETE)]
     Delete {
         /// Kind of resource.

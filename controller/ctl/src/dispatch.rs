@@ -51,14 +51,10 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             )
             .await
         }
-        // `recover` has three forms: `--rebuild`, a log source (named instead of a snapshot ID), and a snapshot.
         Command::Recover(args) if args.rebuild.rebuild => {
             recover::rebuild::run(context::directory(config_dir)?, &args).await
         }
-        Command::Recover(args) if args.snapshot.as_deref().is_some_and(is_source_name) => {
-            logs::recover(&args).await
-        }
-        Command::Recover(args) => recover::run(&args).await,
+        Command::Recover(args) => Box::pin(recover::run(args)).await,
         Command::Logs(args) if args.from.is_some() => logs::run_from_store(&args).await,
         Command::Store(StoreCommand::Test(args)) => stores::test::run(&args).await,
         Command::Completion { shell } => manual::completion(shell),
@@ -131,6 +127,12 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let source = source.ok_or_else(|| fault::invalid("a source or --group is required"))?;
             let request = backup::BackupTarget { source, agent };
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
+        }
+        Command::Backup(BackupCommand::Pause(args)) => {
+            backup::pause::pause(&connect(config_dir).await?, &args.source, args.change).await
+        }
+        Command::Backup(BackupCommand::Resume(args)) => {
+            backup::pause::resume(&connect(config_dir).await?, &args.source, args.change).await
         }
         Command::Restore(args) if args.group => {
             let cluster = connect(config_dir).await?;
@@ -292,10 +294,6 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Audit(args) => audit::run(config_dir, args).await,
     }
-}
-
-fn is_source_name(text: &str) -> bool {
-    text.parse::<SourceRef>().is_ok()
 }
 
 /// Connects and resolves a snapshot argument. Syntax errors are reported without connecting.

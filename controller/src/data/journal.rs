@@ -372,11 +372,10 @@ impl Data {
         let page = view.journal_files(&source, generation, after.as_deref(), limits::LIST_PAGE)?;
         // Read the expired range after the files, so that files which retention deletes in between are reported as
         // expired.
-        let expired = view
-            .journal_of(&source, generation)?
-            .and_then(|journal| journal.expired);
+        let journal = view.journal_of(&source, generation)?;
         Ok(pb::BrowseJournalResponse {
-            expired: expired.map(wire_expired),
+            system_id: journal.as_ref().map_or(0, |journal| journal.system_id),
+            expired: journal.and_then(|journal| journal.expired).map(wire_expired),
             more: page.next.is_some(),
             files: page.items.into_iter().map(file_to_wire).collect(),
         })

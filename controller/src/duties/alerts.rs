@@ -213,6 +213,10 @@ impl Duty for AlertDuty {
             }
         }
 
+        let failure =
+            |channel: &Channel| Some((channel.name.to_string(), channel.error.as_ref()?.to_string()));
+        *self.source.failures.lock() = self.deliveries.iter().filter_map(failure).collect();
+
         // Store the changed records in the catalog.
         sent.forget_removed_channels(&resolved_keys, &self.channels);
         let changed = sent.changed_records();

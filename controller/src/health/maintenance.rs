@@ -41,7 +41,7 @@ impl Health {
                 continue;
             };
             let (name, schedule) = (format!("store {}", record.name), document.scrub_schedule());
-            // A secondary bucket is not scrubbed by default.
+            // A secondary bucket is scrubbed less often by default.
             if document.has_scrub_schedule() || document.is_directory() || document.is_sftp() {
                 report.concerns.extend(reduced_scrub(&name, schedule));
             }

@@ -7,7 +7,8 @@ use crate::{
         model::{JobState, Loss, Source},
     },
     error::Result,
-    scheduling::{ScheduleForecast, newest_restorable},
+    problems::cause::has_lost_its_data,
+    scheduling::{ScheduleForecast, awaits_backup_of_rebuilt_host, newest_restorable},
 };
 use holdfast_core::UnixMillis;
 use holdfast_policy::{Unit, format_duration};
@@ -79,6 +80,8 @@ pub(crate) struct Evidence {
     pub fresh_until: Option<UnixMillis>,
     /// When the lack of a newer snapshot becomes a problem.
     pub overdue_at: Option<UnixMillis>,
+    /// Whether its host was rebuilt, and has not backed it up since.
+    pub awaits_new_host: bool,
     /// Why the schedule cannot run.
     pub obstacle: Option<String>,
     /// When the running backup started.
@@ -135,6 +138,7 @@ impl Evidence {
             .filter(|error| !error.is_empty());
         Ok(Self {
             has_new_roots,
+            awaits_new_host: awaits_backup_of_rebuilt_host(view, source)?,
             is_retired: view.is_retired(source)?,
             saved_at: newest.map(|snapshot| snapshot.finished_at),
             has_snapshots: source.snapshots > 0,
@@ -172,6 +176,10 @@ impl Evidence {
                 Protection::Pending,
                 "waiting for the first backup of its new roots or settings",
             ),
+            _ if self.awaits_new_host => (
+                Protection::Pending,
+                "waiting for the first backup of its new host",
+            ),
             (Some(_), Some(until), Copies::Complete) if now <= until => (Protection::Protected, ""),
             (None, ..) => (Protection::Pending, "waiting for the first backup"),
             (_, _, Copies::Awaited(reason)) => (Protection::Pending, reason.as_str()),
@@ -201,6 +209,10 @@ impl Evidence {
                 "its last restorable backup is {} old",
                 format_duration(now.saturating_sub(at))
             ),
+            // Unlike a passing failure, this one repeats until the next backup is overdue.
+            Some(_) if self.error.as_deref().is_some_and(has_lost_its_data) => {
+                "its data cannot be backed up".into()
+            }
             None if self.has_snapshots => "none of its snapshots is complete enough to restore".into(),
             None if is_overdue || self.error.is_some() => "it has no backup".into(),
             _ => return None,

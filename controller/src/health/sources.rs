@@ -3,7 +3,6 @@
 
 use super::{
     Concern, Counts, HOUR_MS, Health, Kind, Protection, Report, SourceHealth, kinds,
-    partial::{partial_concern, unusable_database},
     proof::{decisive_test, found_only_schema_flaws},
     protection::{Copies, Evidence},
     reload,
@@ -15,22 +14,20 @@ use crate::{
         CatalogView, Queries as _,
         model::{JobState, JobWork, Snapshot, Source, Verdict},
         paged,
-        registration::RegistrationQueries as _,
     },
     error::Result,
     fleet::{Fleet, queue_of},
     policies::Policies,
     problems::cause,
-    recovery::succession::replacement,
+    recovery::succession::{replacement, withdrawal},
     retention::retired,
     scheduling::{
         ScheduleForecast, Wait, backup_agent, forecast_schedule, newest_restorable, waits_for_window,
     },
     scope::Scope,
-    selection::damage::copy_clause,
+    selection::gaps::copy_clause,
 };
 use holdfast_core::{Code, Name, UnixMillis, count_of, escape, timestamp};
-use holdfast_policy::items::Content;
 use jiff::tz::{Offset, TimeZone};
 
 /// How long before a deleted host's snapshots expire the warning starts.
@@ -64,8 +61,10 @@ impl Health {
                 super::withdrawn::add(view, source, state, concerns, report)?;
                 continue;
             }
-            if view.registration(&source.source)?.is_withdrawn && !view.is_retired(source)? {
-                super::withdrawn::check(view, source, report)?;
+            if let Some(reason) = withdrawal(view, &source.source)?
+                && !view.is_retired(source)?
+            {
+                super::withdrawn::check(view, source, reason, report)?;
                 continue;
             }
             let forecast = forecast_schedule(view, policies, source, now)?;
@@ -421,21 +420,7 @@ fn add_backup_concerns(
     {
         concerns.extend(agent_warning(view, latest)?);
         super::omissions::add_concerns(view, source, concerns)?;
-    }
-    if let Some(latest) = latest.filter(|latest| latest.partial && !is_retired) {
-        // A lost item has its own concern.
-        let losses = view.shortfall(name)?.losses;
-        let lost = losses.iter().filter(|loss| {
-            (latest.problems.iter()).any(|problem| problem.path == loss.path.as_bytes())
-                && loss
-                    .damage
-                    .is_some_and(|damage| matches!(damage.now, Content::Present(_)))
-        });
-        if let Some(concern) = unusable_database(view, &latest)? {
-            concerns.push(concern);
-        } else if (lost.count() as u64) < latest.stats.unreadable.max(1) {
-            concerns.push(partial_concern(source, &latest));
-        }
+        super::gaps::add_concerns(view, source, latest, concerns)?;
     }
     if let Some(test) = decisive_test(view, source)?
         .as_ref()

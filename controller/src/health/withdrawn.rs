@@ -4,30 +4,29 @@ use super::{Concern, Protection, Report, SourceHealth, kinds, roots};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Source},
     error::Result,
+    policies::is_paused,
     scheduling::newest_restorable,
 };
 
-const REASON: &str = "its host stopped protecting it with `holdfast-agent protect --undo`";
-
-/// The source is at risk until an administrator removes its policy, so that a host cannot end its backups unnoticed.
-pub(super) fn check(view: &CatalogView, source: &Source, report: &mut Report) -> Result<()> {
+/// The source is at risk until an administrator pauses it or removes its policy, so that a host cannot end its backups unnoticed.
+pub(super) fn check(view: &CatalogView, source: &Source, reason: &str, report: &mut Report) -> Result<()> {
     let name = &source.source;
     let mut concerns = Vec::new();
-    let state = if view.source_plan(name)?.is_some() {
+    let state = if view.source_plan(name)?.is_some() && !is_paused(view, name)? {
         let concern = Concern::new(
             kinds::withdrawn(name),
             format!("withdrawn {name}"),
             name.to_string(),
-            REASON,
+            reason,
         );
         concerns.push(concern.broken().with_remedy(format!(
-            "if that was intended, run: holdfastctl policy set none --source {name}"
+            "if that was intended, run: holdfastctl backup pause {name}"
         )));
         Protection::AtRisk
     } else {
         Protection::Retired
     };
-    add(view, source, (state, REASON.into()), concerns, report)
+    add(view, source, (state, reason.into()), concerns, report)
 }
 
 /// Adds such a source to the report. Damage to its backups is still a concern.

@@ -53,6 +53,16 @@ pub(crate) fn of_failed_backup(error: &str, source: &SourceRef, host: &str) -> (
     }
 }
 
+/// Whether a backup failed because the agent cannot reach the source's paths or settings at all.
+pub(crate) fn has_lost_its_data(error: &str) -> bool {
+    matches!(
+        BackupFailure::of(error, &shortened(error)),
+        BackupFailure::RootMissing { .. }
+            | BackupFailure::RootUnreadable { .. }
+            | BackupFailure::NotConfigured
+    )
+}
+
 /// Removes trailing advice and error numbers. Of a long chain of errors, keeps the outermost and the two innermost.
 fn shortened(error: &str) -> String {
     let advice_at = error.match_indices("; ").map(|(at, _)| at).find(|&at| {

@@ -73,6 +73,8 @@ kinds! {
         "on {agent}, check the agent with `systemctl status holdfast-agent`";
     backup_partial(snapshot): "Backup is incomplete",
         "`holdfastctl describe snapshots {snapshot}` lists the paths; exclude any that do not need a backup";
+    backup_gap(source, snapshot): "Backup has a gap",
+        "`holdfastctl describe snapshots {snapshot}` lists the gaps; close them, then run `holdfastctl backup run {source} --wait`";
     database_unusable(source): "Database was not backed up consistently",
         "fix the cause or exclude the database, then run `holdfastctl backup run {source} --wait`";
     linked_data(agent, path, item): "Linked data is not backed up",
@@ -95,7 +97,7 @@ kinds! {
     unusual_change(source): "Unusual amount of change",
         "compare with `holdfastctl diff {source}@SNAPSHOT {source}@latest`";
     withdrawn(source): "Backups were turned off",
-        "if that was intended, run `holdfastctl policy set none --source {source}`";
+        "if that was intended, run `holdfastctl backup pause {source}`";
     snapshots_expire(agent): "Last snapshots will expire",
         "to keep them: `holdfastctl delete agent {agent} --keep-until forever`";
 

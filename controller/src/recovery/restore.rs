@@ -26,7 +26,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    selection::{backup_started_at, damage},
+    selection::backup_started_at,
 };
 use choice::SnapshotChoice;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, exact_time};
@@ -121,6 +121,11 @@ pub(crate) fn resolve(
                 "there is no source {name}; see `holdfastctl get sources`"
             ))
         })?;
+        if let (None, Some(reason)) = (target, super::succession::withdrawal(view, name)?) {
+            return Err(not_found(format!(
+                "{name} has ended, because {reason}; name the source that has the current data, or a time with --at"
+            )));
+        }
         let rules = work::rules_of(&source)?;
         let (destination, warning) = work::check(rules, settings)
             .map_err(|reason| Error::invalid(format!("restore of {name}: {reason}")))?;
@@ -158,7 +163,7 @@ pub(crate) fn resolve(
             require_keys(view, agent, &snapshot)?;
         }
         warnings.extend(warning);
-        warnings.extend(damage::warning(view, &snapshot)?);
+        warnings.extend(choice::check_gaps(view, &snapshot, settings)?);
         let work = if restore.is_cluster() {
             let recovery = postgres::recovery_target(view, tails, &restore, &snapshot, warnings)?;
             if replay == Replay::Latest && group_members.as_ref().is_some_and(|members| members.len() > 1) {

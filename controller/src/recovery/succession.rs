@@ -7,9 +7,10 @@ pub(crate) mod links;
 
 use crate::{
     catalog::{
-        CatalogView, Queries as _, keys,
+        CatalogView, Queries, keys,
         model::{Group, OriginalState, Snapshot, Source, Succession},
         query::groups::GroupQueries as _,
+        registration::RegistrationQueries as _,
     },
     error::Result,
     fleet::Fleet,
@@ -80,6 +81,12 @@ pub(crate) fn replacement<'s>(
     let is_active =
         source.agents().any(|agent| fleet.is_connected(agent)) && view.source_plan(&source.source)?.is_some();
     Ok((!is_active).then_some(&link.successor))
+}
+
+/// The reason why a source has ended, if its host has withdrawn it. Its newest backup is then not the current state.
+pub(crate) fn withdrawal(view: &impl Queries, source: &SourceRef) -> Result<Option<&'static str>> {
+    let reason = "its host stopped protecting it with `holdfast-agent protect --undo`";
+    Ok(view.registration(source)?.is_withdrawn.then_some(reason))
 }
 
 /// Whether every member of a group has a [`replacement`].

@@ -4,10 +4,11 @@ use super::RetentionDecision;
 use crate::{
     catalog::{Queries, model::Verdict},
     error::Result,
-    selection::damage::read_evidence,
+    selection::gaps::read_evidence,
 };
 use holdfast_core::SourceRef;
-use holdfast_policy::selection::damage::damage_in;
+use holdfast_job::gap::{Cause, Gap};
+use holdfast_policy::selection::gaps::Gaps;
 
 /// While the source has known damage, retains the last copy without it, and the snapshot whose test found it.
 pub(super) fn keep(
@@ -20,7 +21,8 @@ pub(super) fn keep(
     }
     let newest = newest_first[0].snapshot.id;
     let mut reasons = Vec::new();
-    for damage in damage_in(&read_evidence(view, source)?, newest) {
+    let is_damage = |gap: &Gap| gap.cause != Cause::Unreadable;
+    for damage in Gaps::of(source, newest, &read_evidence(view, source)?, is_damage).open {
         reasons.extend(
             damage
                 .last_intact

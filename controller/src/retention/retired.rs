@@ -1,12 +1,17 @@
-//! How long the snapshots of a deleted host are kept.
+//! How long the snapshots of a deleted host or of an ended source are kept.
 
 use crate::{
-    catalog::{CatalogView, Queries as _, paged},
+    catalog::{
+        CatalogView, Queries,
+        model::{Now, Snapshot},
+        paged,
+    },
     error::Result,
-    policies::Policies,
+    policies::{CompiledPolicy, Policies},
+    recovery::succession::withdrawal,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis, timestamp};
-use holdfast_policy::Rules;
+use holdfast_policy::{RetentionCandidate, Rules};
 
 const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -32,6 +37,36 @@ pub fn kept_until(view: &CatalogView, policies: &Policies, source: &SourceRef) -
         return Ok(None);
     };
     Ok(rules(view, policies, source)?.map(|_| retirement.until))
+}
+
+/// Returns an imaginary backup for each day since a source has ended, newest first. The rules measure ages from the
+/// newest backup, so its snapshots then expire as if it had continued. An administrator must have confirmed the end by
+/// pausing the source, or a host could make its backups expire.
+pub(super) fn days_since_end(
+    view: &impl Queries,
+    name: &SourceRef,
+    policy: &CompiledPolicy,
+    newest: Option<&Snapshot>,
+    now: Now,
+) -> Result<Vec<RetentionCandidate>> {
+    let Some(newest) = newest.filter(|_| policy.policy.paused_from.is_some()) else {
+        return Ok(Vec::new());
+    };
+    let links = view.source(name)?.map(|source| source.successions);
+    let has_moved =
+        (links.iter().flatten()).any(|link| link.is_in_force() && !link.is_reversed && !link.leaves_data);
+    if !has_moved && withdrawal(view, name)?.is_none() {
+        return Ok(Vec::new());
+    }
+    // A jump of the clock does not count.
+    let by_date = now.date.saturating_sub(newest.finished_at);
+    let elapsed = by_date.min(now.counted.saturating_sub(newest.finished_counted));
+    let day = |number: u64| RetentionCandidate {
+        at: newest.finished_at + number * DAY_MS,
+        counted: Some(newest.finished_counted + number * DAY_MS),
+        is_whole: true,
+    };
+    Ok((1..=elapsed / DAY_MS).rev().map(day).collect())
 }
 
 /// Formats a time as a date in UTC.

@@ -16,6 +16,8 @@ use zeroize::Zeroizing;
 pub struct ChannelSource {
     configured: Arc<BTreeMap<Name, ChannelConfig>>,
     stored: Option<(CatalogView, Arc<SettingsKeys>)>,
+    /// Why the last delivery to a channel failed, by the channel's name.
+    pub(crate) failures: Arc<parking_lot::Mutex<BTreeMap<String, String>>>,
 }
 
 /// A stored channel, with its settings or the reason why it is not used.
@@ -30,6 +32,7 @@ impl From<Arc<BTreeMap<Name, ChannelConfig>>> for ChannelSource {
         Self {
             configured,
             stored: None,
+            failures: Arc::default(),
         }
     }
 }
@@ -62,13 +65,22 @@ impl ChannelSource {
 
     /// Describes all channels, including the unusable ones.
     pub(crate) fn list(&self) -> Result<Vec<v1::ChannelInfo>> {
+        let failure_of = |name: &Name| {
+            self.failures
+                .lock()
+                .get(name.as_str())
+                .cloned()
+                .unwrap_or_default()
+        };
         let configured = self.configured.iter().map(|(name, config)| v1::ChannelInfo {
+            delivery_error: failure_of(name),
             name: name.to_string(),
             description: config.describe(),
             is_stored: false,
             error: String::new(),
         });
         let stored = self.read_stored()?.into_iter().map(|channel| v1::ChannelInfo {
+            delivery_error: failure_of(&channel.name),
             name: channel.name.to_string(),
             description: channel.description,
             is_stored: true,

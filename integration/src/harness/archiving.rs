@@ -35,7 +35,7 @@ pub fn attach_with(cluster: &mut Cluster, server: &Server, base: &Path, agent_se
         .expect("the data directory")
         .st_uid;
     let text = format!(
-        "socket = \"{}\"\n{text}\n[postgres.main]\nconnection = \"{}\"\nuser = \"{user}\"\n{agent_settings}\n",
+        "socket = \"{}\"\n{text}\n[postgres.main]\nconnection = \"{}\"\nuser = \"{user}\"\nomit_unlogged = true\n{agent_settings}\n",
         socket.display(),
         server.connection()
     );

@@ -24,8 +24,7 @@ pub fn create_tables(server: &Server, options: &str) {
     server.execute(&format!(
         "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL);
          INSERT INTO accounts SELECT i, {BALANCE} FROM generate_series(1, {ACCOUNTS}) i;
-         CREATE TABLE transfers (id bigserial PRIMARY KEY, a int, b int, n int) {options};
-         CREATE UNLOGGED TABLE scratch AS SELECT i FROM generate_series(1, 10000) i;"
+         CREATE TABLE transfers (id bigserial PRIMARY KEY, a int, b int, n int) {options};"
     ));
 }
 
@@ -77,8 +76,6 @@ pub fn check(server: &Server) {
 pub fn check_data(server: &Server) {
     let sum = server.number("SELECT sum(balance) FROM accounts");
     assert_eq!(sum, ACCOUNTS * BALANCE, "the total balance changed");
-    // An unlogged table is empty after a restore.
-    assert_eq!(server.number("SELECT count(*) FROM scratch"), 0);
     let mut amcheck = server.client("pg_amcheck");
     amcheck.args(["--all", "--install-missing", "--heapallindexed"]);
     let _ = Output::of(amcheck).ok();

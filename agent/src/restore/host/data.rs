@@ -80,25 +80,24 @@ impl Preparation {
         let layout = Layout::read(&consent)?;
         aside::clear(&mut consent, &layout, self.cleared)?;
         for file in &self.settings.files {
-            install(&consent, file)?;
+            if file.path.exists() {
+                aside::keep_copy(&consent, &file.path)?;
+            }
+            install(file)?;
         }
         Ok(self.settings.note)
     }
 }
 
-fn install(
-    consent: &Consent,
-    SettingsFile {
+/// Writes a configuration file, and creates its directories.
+pub(crate) fn install(file: &SettingsFile) -> Result<()> {
+    let SettingsFile {
         path,
         content,
         mode,
         uid,
         gid,
-    }: &SettingsFile,
-) -> Result<()> {
-    if path.exists() {
-        aside::keep_copy(consent, path)?;
-    }
+    } = file;
     for dir in Vec::from_iter(path.ancestors().skip(1).take_while(|dir| !dir.exists()))
         .into_iter()
         .rev()

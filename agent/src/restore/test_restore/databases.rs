@@ -27,6 +27,8 @@ const CHECK_NAME: &str = "sqlite";
 const WORK_DIR: &str = "sqlite";
 /// Maximum number of databases that are named in each list.
 const LISTED_MAX: usize = 5;
+/// Maximum number of characters of SQLite's message in a finding.
+const REASON_LEN_MAX: usize = 100;
 
 /// The results for the databases below one directory.
 #[derive(Default)]
@@ -40,20 +42,25 @@ pub(super) struct Checked {
 #[derive(Default)]
 struct Listed {
     count: u64,
-    first: Vec<String>,
+    first: Vec<(String, String)>,
 }
 
 impl Listed {
     fn add(&mut self, path: &[u8], reason: &str) {
         self.count += 1;
         if self.first.len() < LISTED_MAX {
-            self.first.push(format!("{} ({reason})", shown(path)));
+            self.first.push((shown(path), reason.into()));
         }
     }
 
     fn describe(&self, predicate: &str) -> Option<String> {
         let count = count_of(self.count, "SQLite database");
-        (self.count > 0).then(|| format!("{count} {predicate}: {}", self.first.join(", ")))
+        let first = Vec::from_iter(
+            self.first
+                .iter()
+                .map(|(path, reason)| format!("{path} ({reason})")),
+        );
+        (self.count > 0).then(|| format!("{count} {predicate}: {}", first.join(", ")))
     }
 }
 
@@ -69,8 +76,21 @@ impl Checked {
         let count_before = findings.count;
         if let Some(failure) = self.failure() {
             let fix = "check the original with `PRAGMA integrity_check`; repair, restore or exclude it, then repeat the backup and the \
-                       test. If the original is intact and the source uses `read_from`, make the application sync its writes";
-            findings.add(CHECK_NAME, failure, fix);
+                       test";
+            // A finding whose subject is a path becomes a gap of that file alone.
+            let Listed { count, first } = &self.corrupt;
+            if first.len() as u64 == *count && first.iter().all(|(path, _)| !path.contains(": ")) {
+                for (path, reason) in first {
+                    let reason: String = reason.chars().take(REASON_LEN_MAX).collect();
+                    findings.add(
+                        path,
+                        format!("this SQLite database failed `integrity_check` ({reason})"),
+                        fix,
+                    );
+                }
+            } else {
+                findings.add(CHECK_NAME, failure, fix);
+            }
         }
         let mut detail = format!("{} passed `integrity_check`", count_of(self.intact, "database"));
         if let Some(unchecked) = self.unchecked.describe("could not be checked completely") {

@@ -123,9 +123,9 @@ impl FileOptions {
 /// SOURCE@SNAPSHOT the end of that backup.
 #[derive(Debug, Clone, Default, Args)]
 pub struct RecoveryOptions {
-    /// Restore to a point in time, given with a time zone. PostgreSQL and continuous sources recover every change
+    /// Restore to a point in time, such as "2027-03-01 14:00 CET", "yesterday 14:00" or "1 hour ago". PostgreSQL and continuous sources recover every change
     /// up to that time; other sources use the newest snapshot at that time.
-    #[arg(long, value_name = "TIME", group = "target")]
+    #[arg(long, value_name = "TIME", group = "target", value_parser = pinned_time)]
     pub at: Option<String>,
     /// The position of an event in a stream, before which replay stops.
     #[arg(skip)]
@@ -217,6 +217,10 @@ pub enum Action {
     Pause,
     /// Shut down.
     Shutdown,
+}
+
+fn pinned_time(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(crate::time::pinned(text))
 }
 
 fn timeline(text: &str) -> Result<TargetTimeline, String> {

@@ -4,6 +4,10 @@ use super::{Stats, TestSummaryRow};
 use crate::format::path_hex;
 use crate::row;
 use holdfast_core::{JobId, SnapshotId, SourceRef, VaultId};
+use holdfast_job::{
+    gap::{self, Gap, Test},
+    stored::PathProblem,
+};
 use holdfast_proto::v1;
 use holdfast_restore::shown;
 use serde::Serialize;
@@ -67,8 +71,13 @@ row! {
         /// `None` for a snapshot that a controller imported from its store, because only the agent knew the statistics.
         pub stats: Option<Stats>,
         pub problems: Vec<ProblemRow>,
-        /// Mount points of other file systems that the source's settings exclude, and uncovered targets of links.
-        pub left_out: Vec<ProblemRow>,
+        /// The data that the snapshot lacks, or of which its copy is doubtful.
+        pub gaps: Vec<Gap> = gaps,
+        /// Mount points of file systems that are not backed up, and uncovered targets of links.
+        pub left_out: Vec<ProblemRow> = (left_out.into_iter())
+            .filter(|entry| PathProblem::of(&entry.reason) != PathProblem::Gap)
+            .map(ProblemRow::from)
+            .collect(),
         /// Exclude patterns that had no effect.
         pub unused_excludes: Vec<String>,
         /// The snapshot's last test restore that reached a verdict.
@@ -95,7 +104,26 @@ row! {
         #[serde(skip)]
         pub findings: v1::SnapshotFindings = findings.unwrap_or_default(),
     }
-    try_from v1::Snapshot { findings, state_at }
+    try_from v1::Snapshot { findings, state_at, left_out } with gaps = gaps_of
+}
+
+fn gaps_of(snapshot: &v1::Snapshot) -> Vec<Gap> {
+    fn pairs(problems: &[v1::Problem]) -> impl Iterator<Item = (&[u8], &str)> {
+        (problems.iter()).map(|problem| (&problem.path[..], problem.reason.as_str()))
+    }
+    let test = snapshot.last_test.as_ref().map(|test| Test {
+        verdict: &test.verdict,
+        damage: &test.damage,
+        is_data_intact: test.is_data_intact,
+    });
+    let unreadable = snapshot.stats.map_or(0, |stats| stats.unreadable);
+    let unreadable = unreadable.max(snapshot.partial.into());
+    gap::list(
+        pairs(&snapshot.problems),
+        unreadable,
+        pairs(&snapshot.left_out),
+        test,
+    )
 }
 
 impl SnapshotRow {

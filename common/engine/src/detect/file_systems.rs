@@ -5,16 +5,12 @@ use super::{
     mounts::{Mount, Mounts, mounts_of},
     process::SCRATCH_MARKER,
 };
+use crate::selection::MountKind;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-/// The types of local, persistent file systems. Mounts of other types are never accessed.
-const LOCAL_TYPES: [&str; 14] = [
-    "ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs", "reiserfs", "ntfs3", "fuseblk",
-    "exfat", "vfat",
-];
 /// Mounts at or below these directories belong to the operating system or to a container runtime.
 const SYSTEM_DIRS: [&str; 21] = [
     "/boot",
@@ -97,10 +93,10 @@ fn is_data(point: &Path, mount: &Mount, mounts: &Mounts) -> bool {
             && (other.root != mount.root || other_point.as_path() < point)
             && !is_in_system_dir(other_point)
     };
-    LOCAL_TYPES.contains(&mount.fs_type.as_str())
+    // Other file systems are never accessed.
+    MountKind::of(point, &mount.fs_type) == MountKind::Local
         && !SYSTEM_MOUNTS.iter().any(|system| point == Path::new(system))
         && !is_in_system_dir(point)
-        && !point.iter().any(|name| name == ".zfs")
         && !mounts.iter().any(is_shown_by)
 }
 

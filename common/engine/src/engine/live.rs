@@ -1,10 +1,11 @@
 //! Recognises running database servers, and the side files of SQLite databases.
 
 use crate::{
-    engine::{outcome::record_problem, shared::Shared},
+    engine::{outcome::record_problem, shared::Shared, state::live_data::PathList},
     selection::{Root, Rules, open_beneath},
 };
 use holdfast_core::{Names, limits::LISTED_PROBLEMS_MAX};
+use holdfast_job::gap::{Cause, Gap};
 use holdfast_restore::sqlite;
 use rustix::{
     fs::{OFlags, Stat},
@@ -53,6 +54,19 @@ pub(super) fn check_unmerged(shared: &Shared) {
             }
         }
     }
+}
+
+/// The gaps of the files that changed each time they were read.
+pub(super) fn torn_files(changed: PathList) -> Vec<Gap> {
+    let gap = |path: Vec<u8>| {
+        let path = String::from_utf8_lossy(&path);
+        let text = format!(
+            "{path} changed each time it was read, so its copy may be inconsistent; exclude it, or pause its \
+             application in a hook"
+        );
+        Gap::new(Cause::Torn, path, text)
+    };
+    changed.into_sorted().into_iter().map(gap).collect()
 }
 
 /// Whether each SQLite database below a root is stored as one consistent file.

@@ -2,7 +2,7 @@
 
 use crate::engine::stats::{Stats, add};
 use holdfast_core::limits::{LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX};
-use holdfast_job::stored::PathProblem;
+use holdfast_job::{gap::Gap, stored::PathProblem};
 use holdfast_policy::{Measures, items::Inventory};
 use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::RootTree;
@@ -28,10 +28,14 @@ pub struct Outcome {
     pub mounts_left_out: Vec<Problem>,
     /// The exclude patterns that had no effect. The list is capped.
     pub unused_excludes: Vec<String>,
-    /// The files that were stored although they changed during the read. The list is capped.
-    pub changed: Vec<Vec<u8>>,
+    /// The gaps of the snapshot, besides `problems`.
+    pub gaps: Vec<Gap>,
     /// The directories that a running database server appears to use. The list is capped.
     pub server_dirs: Vec<Vec<u8>>,
+    /// Those in which a file changed while it was read.
+    pub busy_server_dirs: Vec<Vec<u8>>,
+    /// The skipped mount points that may hold data. The list is capped.
+    pub remote_mounts: Vec<Vec<u8>>,
     /// The recovery kits that were skipped. The list is capped.
     pub kits: Vec<Vec<u8>>,
     /// The user IDs that occur in the trees.

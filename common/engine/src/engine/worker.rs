@@ -283,6 +283,7 @@ fn read_until_stable(
 ) -> rustix::io::Result<Option<ReadAttempt>> {
     let (start, is_live) = (arena.len(), rules.is_live());
     for attempt in 0..=REREADS_MAX {
+        let previous_read = arena[start..].to_vec();
         arena.truncate(start);
         let SettledStat {
             stat: before,
@@ -313,8 +314,15 @@ fn read_until_stable(
             || checksums.is_torn;
         if !changed || is_live || attempt == REREADS_MAX {
             let kind = listed.kind.clone();
-            let changed_unexpectedly = changed && !is_live;
-            let may_change_undetected = (changed && is_live) || shared.sync_point.may_hide_changes(&before);
+            // Bytes that two reads have in common are a state of the file. It has only grown since.
+            let has_only_grown =
+                changed && !previous_read.is_empty() && arena[start..].starts_with(&previous_read);
+            if has_only_grown {
+                arena.truncate(start + previous_read.len());
+            }
+            let changed_unexpectedly = changed && !is_live && !has_only_grown;
+            let may_change_undetected =
+                (changed && !changed_unexpectedly) || shared.sync_point.may_hide_changes(&before);
             return Ok(Some(ReadAttempt {
                 entry: entry_after_read(
                     listed.name.clone(),

@@ -48,6 +48,18 @@ pub(crate) async fn journal_end(journal: &Journal) -> Result<Option<StreamRange>
     end_after(journal, &connect_to_controllers(journal).await?, None).await
 }
 
+/// Returns the PostgreSQL cluster whose WAL the journal has, or 0.
+pub(crate) async fn system_id(journal: &Journal) -> Result<u64> {
+    let request = BrowseJournalRequest {
+        source: Some(wire(&journal.source)),
+        ..BrowseJournalRequest::default()
+    };
+    let response = data_client(connect_to_controllers(journal).await?)
+        .browse_journal(request)
+        .await;
+    Ok(response.map_err(from_status)?.into_inner().system_id)
+}
+
 /// Returns the range of the newest frame in the stream tail. No writer is fenced.
 pub(crate) async fn tail_end(journal: &Journal) -> Result<Option<StreamRange>> {
     last_frame(journal, &connect_to_controllers(journal).await?).await

@@ -1,11 +1,17 @@
 //! Decides which directories below a root are skipped, and why. The decision is made before a directory is opened and,
 //! for known mount points, without accessing the mounted file system.
 
-use super::{Selection, mounts::is_pseudo};
+use super::{
+    Selection,
+    mounts::{MountKind, is_pseudo},
+};
 use holdfast_fs::OWN_DIR_MARKER;
 use holdfast_repo::LeftOut;
 use rustix::fs::{Access, AtFlags, Mode, OFlags, Stat, StatxAttributes, StatxFlags, accessat, openat, statx};
-use std::{os::fd::OwnedFd, path::PathBuf};
+use std::{
+    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    path::{Path, PathBuf},
+};
 
 impl Selection {
     /// Returns the reason to skip a directory that was a mount point when the backup started, judging only by its path.
@@ -16,15 +22,30 @@ impl Selection {
         if self.cross_mounts || mounts.is_empty() {
             return None;
         }
-        mounts.get(&path()).copied()
+        mounts.get(&path())?.left_out()
     }
 
-    /// Returns the reason to skip the directory `name` in `parent`, if there is one. `stat` is the directory's
-    /// metadata, and `parent_dev` is the device of `parent`.
-    pub fn left_out(&self, parent: &OwnedFd, parent_dev: u64, name: &[u8], stat: &Stat) -> Option<LeftOut> {
+    /// Whether the skipped mount at `path` below a root may hold data that needs a backup.
+    pub fn may_hold_data(&self, root: usize, path: &Path) -> bool {
+        let root = &self.roots[root];
+        let kind = (root.mounts.get(path)).or_else(|| root.original_mounts.as_ref()?.get(path));
+        kind != Some(&MountKind::Transient)
+    }
+
+    /// Returns the reason to skip the directory at `path` below a root, if there is one. `stat` is the directory's
+    /// metadata, and `parent_dev` is the device of its `parent`.
+    pub fn left_out(
+        &self,
+        root: usize,
+        path: &Path,
+        parent: &OwnedFd,
+        parent_dev: u64,
+        stat: &Stat,
+    ) -> Option<LeftOut> {
+        let name = path.file_name().unwrap_or_default().as_bytes();
         // Btrfs subvolumes have their own device numbers, but are not mounts.
         if stat.st_dev != parent_dev && is_mount_point(parent, name) {
-            if !self.cross_mounts {
+            if !self.cross_mounts && self.roots[root].mounts.get(path) != Some(&MountKind::Local) {
                 return Some(LeftOut::Mount);
             }
             // Open the directory, because an automounter mounts it only then.

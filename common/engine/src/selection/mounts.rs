@@ -49,11 +49,80 @@ pub fn is_pseudo(dir: &OwnedFd) -> bool {
     })
 }
 
-/// The mount points below a root, relative to it, each with the reason for skipping it.
-pub(super) type MountPoints = HashMap<PathBuf, LeftOut>;
+/// The types of local, persistent file systems.
+const LOCAL_TYPES: [&str; 14] = [
+    "ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs", "reiserfs", "ntfs3", "fuseblk",
+    "exfat", "vfat",
+];
+/// The types of file systems that do not survive a restart, or that show data which is stored elsewhere.
+const TRANSIENT_TYPES: [&str; 13] = [
+    "tmpfs",
+    "devtmpfs",
+    "ramfs",
+    "overlay",
+    "squashfs",
+    "erofs",
+    "iso9660",
+    "nfsd",
+    "fuse.fuse-overlayfs",
+    "fuse.gvfsd-fuse",
+    "fuse.lxcfs",
+    "fuse.portal",
+    "fuse.snapfuse",
+];
+/// The mounts below these directories are the layers of containers, or volumes that a runtime attaches for a while.
+const RUNTIME_DIRS: [&str; 5] = [
+    "/var/lib/containerd",
+    "/var/lib/containers/storage",
+    "/var/lib/docker/devicemapper",
+    "/var/lib/docker/zfs",
+    "/var/lib/kubelet",
+];
+
+/// What a mount below a root holds. Without `cross_mounts`, a backup enters only local ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MountKind {
+    Local,
+    /// Data on a file server, or behind FUSE or an automounter.
+    Remote,
+    /// Nothing that needs a backup.
+    Transient,
+    Pseudo,
+}
+
+impl MountKind {
+    pub fn of(point: &Path, fs_type: &str) -> Self {
+        let is_runtime = |dir: &&str| point.parent().is_some_and(|parent| parent.starts_with(dir));
+        let is_pseudo = |(_, name): &(u64, &[u8])| *name == fs_type.as_bytes() && *name != AUTOFS;
+        if PSEUDO_FILE_SYSTEMS.iter().any(is_pseudo) {
+            Self::Pseudo
+        } else if TRANSIENT_TYPES.contains(&fs_type)
+            || RUNTIME_DIRS.iter().any(is_runtime)
+            || point.iter().any(|name| name == ".zfs")
+        {
+            Self::Transient
+        } else if LOCAL_TYPES.contains(&fs_type) {
+            Self::Local
+        } else {
+            Self::Remote
+        }
+    }
+
+    /// The reason for skipping it without `cross_mounts`.
+    pub(super) fn left_out(self) -> Option<LeftOut> {
+        match self {
+            Self::Local => None,
+            Self::Remote | Self::Transient => Some(LeftOut::Mount),
+            Self::Pseudo => Some(LeftOut::Pseudo),
+        }
+    }
+}
+
+/// The mount points below a root, relative to it.
+pub(crate) type MountPoints = HashMap<PathBuf, MountKind>;
 
 /// The content of the kernel's mount table; empty if it cannot be read.
-pub(super) struct MountTable(Vec<u8>);
+pub(crate) struct MountTable(Vec<u8>);
 
 impl MountTable {
     /// Reads the mount table of this process.
@@ -73,15 +142,8 @@ impl MountTable {
         mounts
             .filter_map(|mount| {
                 let point = mount.point.strip_prefix(dir).ok()?;
-                let fs_type = mount.fs_type.as_bytes();
-                let is_pseudo =
-                    fs_type != AUTOFS && PSEUDO_FILE_SYSTEMS.iter().any(|(_, pseudo)| *pseudo == fs_type);
-                let reason = if is_pseudo {
-                    LeftOut::Pseudo
-                } else {
-                    LeftOut::Mount
-                };
-                (!point.as_os_str().is_empty()).then(|| (point.to_owned(), reason))
+                let kind = MountKind::of(&mount.point, &mount.fs_type);
+                (!point.as_os_str().is_empty()).then(|| (point.to_owned(), kind))
             })
             .collect()
     }
@@ -104,9 +166,9 @@ mod tests {
                 .to_vec(),
         );
         let expected = [
-            ("proc", LeftOut::Pseudo),
-            ("my disk", LeftOut::Mount),
-            ("auto", LeftOut::Mount),
+            ("proc", MountKind::Pseudo),
+            ("my disk", MountKind::Local),
+            ("auto", MountKind::Remote),
         ];
         let expected = expected.map(|(path, why)| (PathBuf::from(path), why));
         assert_eq!(table.below(Path::new("/srv/a")), expected.into());

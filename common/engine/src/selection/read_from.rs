@@ -1,6 +1,10 @@
 //! Redirects the roots of a selection into file system snapshots. The trees keep their original paths.
 
-use super::{MissingRoot, OPEN_DIR_FLAGS, Root, Rules, Selection, mounts::MountTable, open_beneath};
+use super::{
+    MissingRoot, OPEN_DIR_FLAGS, Root, Rules, Selection,
+    mounts::{MountKind, MountTable},
+    open_beneath,
+};
 use holdfast_core::{Result, fault};
 use holdfast_fs::place_of;
 use holdfast_repo::LeftOut;
@@ -61,10 +65,11 @@ impl Selection {
             return None;
         }
         match original_mounts.get(path) {
-            Some(LeftOut::Mount) if self.cross_mounts => Some(Absent::Omitted(
+            Some(MountKind::Pseudo) => Some(Absent::Skipped(LeftOut::Pseudo)),
+            Some(kind) if self.cross_mounts || *kind == MountKind::Local => Some(Absent::Omitted(
                 "the file system snapshot lacks the file system that is mounted there; exclude it, and back it up as another source",
             )),
-            Some(reason) => Some(Absent::Skipped(*reason)),
+            Some(_) => Some(Absent::Skipped(LeftOut::Mount)),
             None if stat.st_ino == NESTED_SUBVOLUME_INODE && stat.st_size == 0 => Some(Absent::Omitted(
                 "the file system snapshot lacks this nested subvolume; exclude it, and back it up as another source",
             )),
@@ -113,6 +118,7 @@ fn redirect(original: &Root, snapshots: &BTreeMap<PathBuf, PathBuf>, mounts: &Mo
         path: original.path.clone(),
         mounts: mounts.below(&place_of(&dir).map_err(fault::io_at("resolve", &path))?),
         original_mounts: Some(original_mounts),
+        original_dir: Some(original.dir.try_clone().map_err(fault::io_at("open", shown))?),
         dir,
         file: original.file.clone(),
         stat,

@@ -1,10 +1,14 @@
 //! The sources of this host, and the paths that their backups read. Discovery and volume backups judge by them whether
 //! data is covered.
 
-use super::Setups;
+use super::{
+    Setups,
+    discovery::{Servers, resolved},
+};
 use crate::{
     config::Config,
     detect::{self, Mounts},
+    job_context::JobContext,
 };
 use holdfast_core::{ErrorKind, Name, Result, SourceRef};
 use holdfast_net::{client::Connection, retry::across_failover};
@@ -53,6 +57,30 @@ impl HostSources {
             Err(fault) => return Err(fault),
         };
         Ok(Self::new(config, agent, sources, setups))
+    }
+
+    /// Asks the controllers during a job.
+    pub async fn of_job(context: &JobContext) -> Result<Self> {
+        let client = RegistrationServiceClient::new(context.connect_data().await?.swap_remove(0));
+        let agent = context.state.membership.name.clone();
+        let host = Self::request(&client, Arc::clone(&context.config), agent, context.setups).await?;
+        context.outage.record(false);
+        Ok(host)
+    }
+
+    /// The resolved data directories of the servers that have a source. It blocks.
+    pub fn protected_servers(&self) -> Vec<PathBuf> {
+        let mut servers = Servers::default();
+        for (_, driver) in self.setups {
+            driver.find_servers(self, &mut servers);
+        }
+        let found = servers
+            .report
+            .items
+            .into_iter()
+            .filter(|item| !item.sources.is_empty());
+        let mapped = self.data_directories().into_iter().map(|(_, dir)| dir);
+        resolved(found.map(|item| PathBuf::from(item.location)).chain(mapped))
     }
 
     /// The agent's own sources of a kind other than files and PostgreSQL, with their settings.

@@ -14,8 +14,10 @@ use crate::{
     state::{State, parse_local_name},
 };
 use holdfast_core::{Code, ErrorKind, Fault, Result, SnapshotId, SourceRef, fault};
+use holdfast_job::gap::{Cause, Gap};
 use holdfast_net::durable;
 use holdfast_proto::v1::CheckFinding;
+use holdfast_repo::Root;
 use holdfast_restore::command::{Invocation, Process};
 use std::{
     path::PathBuf,
@@ -28,6 +30,8 @@ use std::{
 };
 
 const MARKER_SUFFIX: &str = ".post-pending";
+/// Marks a source whose previous host had hooks, until this one has a section for it.
+const LOST_SUFFIX: &str = ".hooks-lost";
 /// Maximum number of consecutive attempts to run a post-hook that is killed by another process.
 const POST_ATTEMPTS: usize = 2;
 /// How often a running backup is checked against the hooks' time limits.
@@ -178,6 +182,44 @@ pub fn section_of<'c>(config: &'c Config, state: &State, source: &SourceRef) -> 
     let is_own = source.agent == state.membership.name;
     let by_short_name = config.hooks.get(source.source.as_str()).filter(|_| is_own);
     config.hooks.get(&source.to_string()).or(by_short_name)
+}
+
+/// Remembers that this host needs hooks for its source of the same name, if `root` is from another host that ran some.
+pub fn inherit(state: &State, root: &Root) -> Result<()> {
+    let first = root
+        .sealed
+        .trees
+        .first()
+        .and_then(|tree| tree.entry.attributes.as_ref());
+    let has_hooks = first.is_some_and(|first| first.of_tree.as_ref().is_some_and(|tree| tree.has_hooks));
+    if has_hooks && root.clear.signer != state.signing.public() {
+        durable::create_private_dir(&state.dir().join(STATE_SUBDIR))?;
+        durable::write(
+            &lost_marker(state, &root.clear.source),
+            b"",
+            durable::PRIVATE_FILE,
+        )?;
+    }
+    Ok(())
+}
+
+/// The gap of a backup that lacks the hooks of the source's previous host.
+pub fn gap(config: &Config, state: &State, source: &SourceRef) -> Option<Gap> {
+    let marker = lost_marker(state, source);
+    if section_of(config, state, source).is_some() {
+        let _ = std::fs::remove_file(marker);
+        return None;
+    }
+    let text = format!(
+        "the source's previous host prepared each backup with hooks, and this one does not; add [hooks.{}] to \
+         agent.toml, with `post = \"true\"` if none is needed, and reload the agent",
+        source.source
+    );
+    marker.exists().then(|| Gap::new(Cause::MissingHooks, "", text))
+}
+
+fn lost_marker(state: &State, source: &SourceRef) -> PathBuf {
+    (state.dir().join(STATE_SUBDIR)).join(format!("{}{LOST_SUFFIX}", source.source))
 }
 
 /// Fails if the source is read from file system snapshots. They are created first, so `preparation` would come too late.

@@ -19,6 +19,8 @@ pub enum Scope {
     Database(String),
     /// One Git repository, by its absolute or relative path.
     Repository(String),
+    /// A scope without the items that are taken from other snapshots.
+    Without(Box<Self>, Vec<String>),
 }
 
 impl Scope {
@@ -41,7 +43,20 @@ impl Scope {
     /// The scope of a plan's restore of one source.
     pub fn of_step(step: &RestoreStep) -> Self {
         let (database, repository) = (step.database.as_deref(), step.repository.as_deref());
-        Self::of(&step.paths, database, repository, &step.namespaces)
+        Self::of(&step.paths, database, repository, &step.namespaces).below(step.strip_prefix.as_deref())
+    }
+
+    /// Limits a restore of the whole source to the directory of `--strip-prefix`.
+    #[must_use]
+    pub fn below(self, prefix: Option<&str>) -> Self {
+        match (self, prefix) {
+            (Self::All, Some(prefix)) => Self::Paths(vec![prefix.into()]),
+            (scope, _) => scope,
+        }
+    }
+
+    pub fn selects_paths(&self) -> bool {
+        matches!(self, Self::Paths(_))
     }
 
     /// Whether the restore may include data of this item.
@@ -52,11 +67,13 @@ impl Scope {
             Self::Paths(_) if !item.starts_with('/') => true,
             Self::Paths(paths) => (paths.iter().map(|path| fixed_prefix(path)))
                 .any(|path| path.starts_with(item) || Path::new(item).starts_with(&path)),
-            Self::Database(name) => item == database_item(name),
+            Self::Database(name) => item == database_item(name) || item.starts_with('/'),
             Self::Repository(name) => {
                 let name: PathBuf = without_git(name).split('/').filter(is_name).collect();
-                Path::new(without_git(item)).ends_with(name)
+                let mut dirs = Path::new(item).ancestors().filter_map(Path::to_str);
+                dirs.any(|dir| Path::new(without_git(dir)).ends_with(&name))
             }
+            Self::Without(scope, items) => scope.covers(item) && !items.iter().any(|other| other == item),
         }
     }
 
@@ -66,7 +83,8 @@ impl Scope {
             Self::All => false,
             Self::Paths(paths) => (paths.iter().map(|path| fixed_prefix(path)))
                 .all(|path| items.iter().any(|item| path.starts_with(item))),
-            Self::Database(_) => items.iter().any(|item| self.covers(item)),
+            Self::Database(name) => items.contains(&database_item(name).as_str()),
+            Self::Without(scope, _) => scope.is_within(items),
             // A relative name may also match another repository, which the restore would then roll back.
             Self::Repository(name) => items.iter().any(|item| without_git(item) == without_git(name)),
         }

@@ -34,6 +34,8 @@ const TAG_ABOVE: u64 = 10;
 const TAG_OWNERS: u64 = 12;
 /// The kind of the source. Even, because without it the snapshot is restored as plain files.
 const TAG_SOURCE_KIND: u64 = 14;
+/// Marks a backup that ran between hooks. It has no value.
+const TAG_HOOKS: u64 = 16;
 
 /// Identifies a file that has several hard links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -241,6 +243,7 @@ impl Attributes {
                 tree.encode_source_kind()
                     .map(|value| (TAG_SOURCE_KIND, value.into())),
             );
+            pairs.extend(tree.has_hooks.then(|| (TAG_HOOKS, Vec::new().into())));
         }
         pairs
     }
@@ -312,6 +315,7 @@ impl Attributes {
                     attributes.of_tree.get_or_insert_default().source_kind =
                         Some(TreeAttributes::decode_source_kind(&mut value)?);
                 }
+                TAG_HOOKS if is_tree_root => attributes.of_tree.get_or_insert_default().has_hooks = true,
                 unknown if unknown & 1 == 1 => {
                     return Err(RepoError::TooNew {
                         what: "a directory entry",

@@ -1,31 +1,87 @@
-//! Reports what the catalog backup records against a snapshot. It is unsigned, so it can cause only a warning.
+//! Reports what the catalog backup records against a snapshot, and selects the snapshot of a source. The catalog backup
+//! is unsigned, so it never prevents the restore of a named snapshot.
 
-use super::{OfflineRepository, inventory::SnapshotRecord};
-use holdfast_core::SnapshotId;
-use holdfast_policy::selection::{
-    Candidate, Measure, Rule,
-    damage::{self, Evidence},
-    select,
+use super::{
+    OfflineRepository,
+    inventory::{ProblemRecord, SnapshotRecord},
+};
+use crate::Snapshot;
+use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
+use holdfast_job::gap::{self, Gap, Test};
+use holdfast_policy::{
+    items::Scope,
+    selection::{
+        Candidate, Counts, Measure, Rule, Selection,
+        gaps::{self, Evidence, Gaps},
+        select,
+    },
 };
 
 impl OfflineRepository {
+    /// Selects among the snapshots of `source` that had finished by `time`. The indexes of the selection refer to the
+    /// returned IDs.
+    pub fn select(&self, source: &SourceRef, time: UnixMillis, rule: Rule) -> (Vec<SnapshotId>, Selection) {
+        let mut found = self.snapshots();
+        found.retain(|snapshot| {
+            let is_deleted = self
+                .record(snapshot.id)
+                .is_some_and(|record| record.deleted_at > 0);
+            snapshot.source == *source && snapshot.finished_at <= time && !is_deleted
+        });
+        found.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.sequence));
+        let candidates = Vec::from_iter(found.iter().map(|snapshot| Candidate {
+            finished_at: snapshot.finished_at,
+            counts: Some(Counts {
+                files: snapshot.files,
+                bytes: snapshot.bytes,
+            }),
+            partial: snapshot.partial,
+            ..self.record(snapshot.id).map(candidate).unwrap_or_default()
+        }));
+        let ids = found.iter().map(|snapshot| snapshot.id).collect();
+        (ids, select(&candidates, rule))
+    }
+
     /// The warning for a restore of a snapshot that is known to be damaged or suspect.
     pub fn damage_warning(&self, id: SnapshotId) -> Option<String> {
-        let all = &self.inventory.as_ref()?.snapshots;
-        let own = all.iter().find(|record| record.id == id)?;
+        let own = self.record(id)?;
         let source = &own.source;
-        let mut records: Vec<&SnapshotRecord> = (all.iter())
+        let history = self.history(source, id);
+        let doubts = select(&[candidate(own)], Rule::interactive(Measure::Files)).doubts;
+        let copy = gaps::describe_copy(source, gaps::last_intact_before(&history, id));
+        let flaw = doubts.first().map(|flaw| format!("{} ({copy})", flaw.describe()));
+        let clauses = flaw
+            .into_iter()
+            .chain(Gaps::damage(source, id, &history).predicate());
+        let predicate = clauses.reduce(|all, next| format!("{all}, and {next}"))?;
+        Some(format!("snapshot {id} of {source} {predicate}"))
+    }
+
+    /// The gaps that affect a restore of `scope`. Of a snapshot that is newer than the catalog backup, only its root object
+    /// is known.
+    pub fn gaps_within(&self, snapshot: &Snapshot, scope: &Scope) -> Gaps {
+        let root = &snapshot.root().clear;
+        let mut history = self.history(&root.source, root.snapshot);
+        if self.record(root.snapshot).is_none() {
+            let own = gap::list([], root.partial.into(), [], None);
+            history.insert(0, Evidence::new(root.snapshot, &Candidate::default(), own, false));
+        }
+        let is_wanted = |gap: &Gap| gaps::is_within(gap, scope);
+        Gaps::of(&root.source, root.snapshot, &history, is_wanted)
+    }
+
+    fn record(&self, id: SnapshotId) -> Option<&SnapshotRecord> {
+        (self.inventory.as_ref()?.snapshots.iter()).find(|record| record.id == id)
+    }
+
+    /// The evidence for the visible snapshots of a source and for `id`, newest first.
+    fn history(&self, source: &SourceRef, id: SnapshotId) -> Vec<Evidence> {
+        let all = self.inventory.iter().flat_map(|inventory| &inventory.snapshots);
+        let mut records: Vec<&SnapshotRecord> = all
             .filter(|record| record.source == *source && (record.deleted_at == 0 || record.id == id))
             .collect();
         records.sort_by_key(|record| std::cmp::Reverse(record.sequence));
-        let history: Vec<Evidence> = records.into_iter().map(evidence).collect();
-
-        let doubts = select(&[candidate(own)], Rule::interactive(Measure::Files)).doubts;
-        let copy = damage::describe_copy(source, damage::last_intact_before(&history, id));
-        let flaw = doubts.first().map(|flaw| format!("{} ({copy})", flaw.describe()));
-        let clauses = flaw.into_iter().chain(damage::describe(source, &history, id));
-        let predicate = clauses.reduce(|all, next| format!("{all}, and {next}"))?;
-        Some(format!("snapshot {id} of {source} {predicate}"))
+        records.into_iter().map(evidence).collect()
     }
 }
 
@@ -38,12 +94,16 @@ fn candidate(record: &SnapshotRecord) -> Candidate {
 }
 
 fn evidence(record: &SnapshotRecord) -> Evidence {
-    let mut evidence = Evidence::new(record.id, &candidate(record));
-    for problem in &record.problems {
-        evidence.add_problem(&problem.path, &problem.reason);
+    fn pairs(problems: &[ProblemRecord]) -> impl Iterator<Item = (&[u8], &str)> {
+        (problems.iter()).map(|problem| (&problem.path[..], problem.reason.as_str()))
     }
-    if let Some(test) = &record.last_test {
-        evidence.add_test(&test.verdict, &test.damage, test.is_data_intact);
-    }
-    evidence
+    let test = record.last_test.as_ref().map(|test| Test {
+        verdict: &test.verdict,
+        damage: &test.damage,
+        is_data_intact: test.is_data_intact,
+    });
+    let unreadable = record.stats.unreadable.max(record.partial.into());
+    let gaps = gap::list(pairs(&record.problems), unreadable, pairs(&record.left_out), test);
+    let is_examined = test.is_some_and(|test| test.has_examined_data());
+    Evidence::new(record.id, &candidate(record), gaps, is_examined)
 }

@@ -291,7 +291,10 @@ impl VerifiedExport {
                 finished_at: clear.finished_at,
                 deleted_at: 0,
                 root_len: encoded.len() as u64,
+                partial: false,
+                stats: Default::default(),
                 problems: Vec::new(),
+                left_out: Vec::new(),
                 last_test: None,
                 anomaly: None,
             });

@@ -58,11 +58,23 @@ pub(super) struct SnapshotRecord {
     pub deleted_at: UnixMillis,
     pub root_len: u64,
     #[serde(default, skip_serializing)]
+    pub partial: bool,
+    #[serde(default, skip_serializing)]
+    pub stats: StatsRecord,
+    #[serde(default, skip_serializing)]
     pub problems: Vec<ProblemRecord>,
+    #[serde(default, skip_serializing)]
+    pub left_out: Vec<ProblemRecord>,
     #[serde(default, skip_serializing)]
     pub last_test: Option<TestRecord>,
     #[serde(default, skip_serializing)]
     pub anomaly: Option<serde::de::IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StatsRecord {
+    pub unreadable: u64,
 }
 
 #[derive(Deserialize)]

@@ -5,12 +5,11 @@ use super::{
 };
 use crate::model::Purpose;
 use holdfast_core::{Code, JobId, Name, SnapshotId, UnixMillis};
+use holdfast_job::{gap, stored::DAMAGE_LEN_MAX};
 use serde::{Deserialize, Serialize};
 
 /// How long a successful test restore counts as evidence that the source can be restored.
 const TEST_AGE_MAX_MS: u64 = 90 * 24 * 3600 * 1000;
-/// Maximum number of characters with which a summary describes damage.
-const DAMAGE_LEN_MAX: usize = 600;
 /// The checks whose findings do not concern the snapshot's data.
 const SCHEMA_CHECKS: [&str; 2] = ["indexes", "constraints"];
 
@@ -122,6 +121,15 @@ impl TestSummary {
             not_run: not_run.map(|check| check.name.clone()).collect(),
             damage: String::new(),
             is_data_intact: false,
+        }
+    }
+
+    /// The part from which the gaps of its snapshot are derived.
+    pub fn result(&self) -> gap::Test<'_> {
+        gap::Test {
+            verdict: self.verdict.as_str(),
+            damage: &self.damage,
+            is_data_intact: self.is_data_intact,
         }
     }
 

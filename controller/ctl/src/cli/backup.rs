@@ -24,12 +24,27 @@ pub(crate) enum BackupCommand {
         /// is offline].
         #[arg(long)]
         agent: Option<Name>,
-        /// Wait for the backup to finish. Exits with 3 if some data could not be read.
+        /// Wait for the backup to finish. Exits with 3 if some data could not be read, and with 4 if the snapshot has
+        /// another gap.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Stop starting backups of a source. Its retention, its copies and its stream continue.
+    #[command(after_help = examples::BACKUP_PAUSE)]
+    Pause(PauseArgs),
+    /// Return a paused source to its policy.
+    #[command(after_help = examples::BACKUP_RESUME)]
+    Resume(PauseArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PauseArgs {
+    /// Source, for example web1/uploads.
+    pub(crate) source: SourceRef,
+    #[command(flatten)]
+    pub(crate) change: super::settings::ChangeArgs,
 }
 
 #[derive(Debug, Subcommand)]

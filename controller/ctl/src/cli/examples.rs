@@ -78,6 +78,12 @@ examples! {
         "# Back up all members of a group as one recovery point",
         "holdfastctl backup run --group shop --wait",
     ]
+    BACKUP_PAUSE: [
+        "holdfastctl backup pause web1/uploads",
+    ]
+    BACKUP_RESUME: [
+        "holdfastctl backup resume web1/uploads",
+    ]
     RESTORE: [
         "# The latest snapshot, into an empty directory",
         "holdfastctl restore web1/uploads --to /tmp/restored",

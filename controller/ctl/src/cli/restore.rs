@@ -63,6 +63,9 @@ pub(crate) struct RestoreArgs {
     /// and other file systems. Deletion runs last, and is skipped if anything could not be restored.
     #[arg(long, requires = "in_place", conflicts_with_all = ["keep_newer", "only_missing"])]
     pub(crate) delete: bool,
+    /// The items that older snapshots supply.
+    #[arg(skip)]
+    pub(crate) supplied: Vec<String>,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -109,7 +112,8 @@ pub(crate) struct RecoverArgs {
     pub(crate) list: bool,
     #[command(flatten)]
     pub(crate) rebuild: super::disaster::RebuildArgs,
-    /// Snapshot to restore, or AGENT/SOURCE of a log source.
+    /// AGENT/SOURCE for its best snapshot, or the ID of a snapshot. A database is replayed to the end, unless you give
+    /// a target such as --at or --immediate.
     #[arg(required_unless_present_any = ["list", "rebuild"], requires = "destination")]
     pub(crate) snapshot: Option<String>,
     /// Directory to restore to.

@@ -5,6 +5,7 @@ pub(crate) mod create;
 pub(crate) mod group;
 pub(crate) mod job;
 pub(crate) mod journal;
+pub(crate) mod pause;
 pub(crate) mod retention;
 mod run_notes;
 pub(crate) mod snapshot;

@@ -12,8 +12,10 @@ use crate::{
     cluster::Cluster,
     output::{self, Format, columns},
 };
+use holdfast_client::{address::At, gaps::Shortfall};
 use holdfast_core::{Fault, Result, fault::invalid};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
+use holdfast_restore::latest::Scope;
 use holdfast_restore::{BlobOpener, RestoreError, TreeEntry, shown};
 use serde::Serialize;
 use std::{
@@ -166,6 +168,11 @@ pub(crate) async fn cat(
     show_secrets: bool,
 ) -> Result<()> {
     let snapshot = data::open_address(cluster, address).await?;
+    let scope = Scope::Paths(vec![path.to_string_lossy().into()]);
+    let shortfall = Shortfall::of(cluster, address, snapshot.root().clear.snapshot, &scope, false).await?;
+    if !matches!(address.at, At::Snapshot(_)) {
+        shortfall.gaps.refuse_damage()?;
+    }
     let stdout = std::io::stdout();
     let out: Box<dyn Write + Send> = if stdout.is_terminal() && !show_secrets {
         Box::new(HidingWriter::new(path.as_bytes(), stdout))
@@ -186,7 +193,7 @@ pub(crate) async fn cat(
                 fault
             })
         }
-        Ok(_) => Ok(()),
+        Ok(_) => shortfall.verdict(),
     }
 }
 

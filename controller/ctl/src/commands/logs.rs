@@ -8,7 +8,7 @@ mod read;
 
 use super::{apply, get, recover as offline, restore::description::Description};
 use crate::{
-    address::{Address, At, lacks_zone, parse_time},
+    address::{Address, At},
     cli::{LogFormat, LogsArgs, RecoverArgs, RestoreArgs},
     cluster::Cluster,
     output::{self, Format, bytes, count_of},
@@ -155,15 +155,11 @@ pub(crate) async fn plan_restore(
     })
 }
 
-pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
-    let source: SourceRef = args
-        .snapshot
-        .as_deref()
-        .unwrap_or_default()
-        .parse()
-        .map_err(invalid)?;
-    let kit = RecoveryKit::load(&args.kit)?;
-    let repository = OfflineRepository::open(offline::open_store(args, &kit).await?, &kit).await?;
+pub(crate) async fn recover(
+    args: &RecoverArgs,
+    repository: OfflineRepository,
+    source: SourceRef,
+) -> Result<()> {
     offline::findings::warn_refused(repository.refused());
     let stored = open_in_store(repository, &source).await?;
     let query = restore_query(&args.files, &args.target)?;
@@ -411,12 +407,8 @@ fn path_filter(patterns: &[OsString]) -> PathFilter {
 
 /// Parses a time with a zone, or a duration before now.
 pub(super) fn parse_time_or_age(text: &str) -> Result<UnixMillis> {
-    if let Some(time) = parse_time(text) {
+    if let Some(time) = holdfast_client::time::parse(text)? {
         return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));
-    }
-    if lacks_zone(text) {
-        return Err(invalid(format!("{text:?} is ambiguous without a time zone"))
-            .with_hint("add a time zone, as in 2027-03-01T12:00:00Z"));
     }
     let ago = holdfast_policy::millis(text).ok_or_else(|| {
         invalid(format!("{text:?} is neither a time nor a duration"))

@@ -7,9 +7,10 @@ use crate::{
     cli::settings::SetPolicyArgs,
     cluster::Cluster,
     document::{Document, SourceDocument},
+    rows::SourceRow,
 };
 use holdfast_core::{
-    Result,
+    Name, Result, SourceRef,
     fault::{invalid, not_found},
     message,
 };
@@ -32,18 +33,7 @@ pub(crate) async fn set(cluster: &Cluster, args: &SetPolicyArgs) -> Result<()> {
     }
     let sources = apply::sources(cluster).await?;
     for name in args.source.iter().collect::<BTreeSet<_>>() {
-        let Some(row) = sources.iter().find(|row| row.name == *name) else {
-            return Err(not_found(format!("there is no source {name}")).with_hint("holdfastctl get sources"));
-        };
-        let source = SourceDocument::from_json(&row.document_text)
-            .ok()
-            .filter(|source| source.name == *name);
-        let mut source = source.ok_or_else(|| {
-            invalid(format!("the stored document of source {name} is not usable"))
-                .with_hint("apply a complete document with `policy` instead")
-        })?;
-        source.policy = Some(args.name.clone());
-        set.documents.push(Document::Source(Box::new(source)));
+        set.documents.push(assignment(&sources, name, args.name.clone())?);
     }
     if set.documents.is_empty() {
         return Err(invalid("no change was specified")
@@ -55,6 +45,22 @@ pub(crate) async fn set(cluster: &Cluster, args: &SetPolicyArgs) -> Result<()> {
         message!("warning: cannot describe the policy: {fault}");
     }
     Ok(())
+}
+
+/// The document that gives a source another policy.
+pub(super) fn assignment(sources: &[SourceRow], name: &SourceRef, policy: Name) -> Result<Document> {
+    let Some(row) = sources.iter().find(|row| row.name == *name) else {
+        return Err(not_found(format!("there is no source {name}")).with_hint("holdfastctl get sources"));
+    };
+    let source = SourceDocument::from_json(&row.document_text)
+        .ok()
+        .filter(|source| source.name == *name);
+    let mut source = source.ok_or_else(|| {
+        invalid(format!("the stored document of source {name} is not usable"))
+            .with_hint("apply a complete document with `policy` instead")
+    })?;
+    source.policy = Some(policy);
+    Ok(Document::Source(Box::new(source)))
 }
 
 /// Copies the values that are not null from the object `given` into the object `document`.
@@ -129,7 +135,12 @@ fn edit(mut base: Policy, args: &SetPolicyArgs) -> Result<Policy> {
         }
     }
     set_given(&mut document, given_fields(args));
-    let policy: Policy = serde_json::from_value(document).map_err(invalid)?;
+    let mut policy: Policy = serde_json::from_value(document).map_err(invalid)?;
+    let names_retention =
+        is_given(&given_fields(args)["keep"]) || args.unset.iter().any(|field| field.starts_with("keep"));
+    if args.schedule.is_some() && !names_retention {
+        policy.retain_every_run();
+    }
     policy.check().map_err(invalid)?;
     Ok(policy)
 }

@@ -4,6 +4,7 @@ pub(super) mod findings;
 mod locked;
 pub(crate) mod member_view;
 pub(crate) mod rebuild;
+mod selection;
 
 use super::restore;
 use crate::{
@@ -16,13 +17,15 @@ use holdfast_core::{
     fault::{invalid, unsupported},
     message,
 };
-use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget, WalJournal as _};
+use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget};
 use holdfast_drivers::position_of;
+use holdfast_job::gap;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{Cause, OfflineRepository, RecoveredSnapshot, Snapshot, replay::StreamReplay, shown};
 use holdfast_store::{
     BucketStore, DirStore, MARKER, Store, StoreError, StoreKind, is_world_accessible, marker_hint,
 };
+use selection::Choice;
 use serde::Serialize;
 use std::{
     collections::BTreeSet,
@@ -104,28 +107,26 @@ columns! {
     "VAULT" => row.vault,
 }
 
-pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
+pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit)?;
-    let store = open_store(args, &kit).await?;
-    let Some(id_text) = &args.snapshot else {
+    let store = open_store(&args, &kit).await?;
+    let Some(text) = args.snapshot.clone() else {
         return list(&open_repository(store, &kit).await?, args.output.output).await;
     };
-    let id = id_text.parse().map_err(|e| {
-        invalid(format!("{id_text:?} is not a snapshot ID ({e})"))
-            .with_hint("holdfastctl recover --from STORE --kit FILE --list")
-    })?;
+    let chosen = match selection::choose(&store, &kit, &text, &args).await? {
+        Choice::Snapshot(chosen) => chosen,
+        Choice::Logs(repository, source) => return super::logs::recover(&args, *repository, source).await,
+    };
+    let id = chosen.id;
     let mut repository = OfflineRepository::open_one(store, &kit, id).await?;
     // An error is returned only below, after the warnings that may explain it.
     let opened = repository.snapshot(id).await;
+    if let Ok(snapshot) = &opened {
+        selection::set_target(&mut args, &mut repository, snapshot, &chosen).await?;
+    }
+    let args = &args;
     let options = args.target.clone();
     let target = options.target()?.or_else(|| options.implied_target());
-    // Read the journal if there is a recovery target. Without one, read it for a complete PostgreSQL restore, to tell
-    // the user about archived WAL.
-    if let Ok(snapshot) = &opened
-        && (target.is_some() || (args.files.paths.is_empty() && is_postgres(snapshot)))
-    {
-        repository.read_journal(snapshot).await?;
-    }
     findings::warn_opened(&repository);
     if target.is_some()
         && let Some(at) = repository.export_time()
@@ -140,6 +141,15 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     if let Some(warning) = repository.damage_warning(id) {
         message!("warning: {warning}");
     }
+    let mut gaps = repository.gaps_within(&snapshot, &selection::scope(args));
+    if !args.dump.table.is_empty() {
+        (gaps.open).retain(|open| open.gap.cause != gap::Cause::UnloggedTables);
+    }
+    if !chosen.is_named {
+        gaps.refuse_damage()?;
+    }
+    let is_replay = target.is_some();
+    let verdict = || gaps.verdict().and_then(|()| chosen.verdict(is_replay));
     let replay = stream_replay(args, &repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
@@ -150,7 +160,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         .prepare_with_recovery(&snapshot, recover_to.as_ref())
         .await?
     {
-        return restore.run_locally().await;
+        return restore.run_locally().await.and_then(|()| verdict());
     }
     let target_dir = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
     let files = args.files.clone();
@@ -168,7 +178,8 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         credentials: args.credentials.clone(),
         locked: args.locked,
     });
-    restore::restore_locally(&local, &args.files, &backups, args.output.output).await
+    restore::restore_locally(&local, &args.files, &backups, args.output.output).await?;
+    verdict()
 }
 
 /// Returns the commands to replay after the snapshot of a continuous source. Returns `None` for other snapshots,
@@ -188,9 +199,6 @@ async fn stream_replay(
         .source_kind()
         .map_or("", |kind| kind.as_str());
     let Some(options) = replay_for(kind, &args.target.clone())? else {
-        message!(
-            "note: restoring only the snapshot; use --latest or --at TIME to replay the changes after it"
-        );
         return Ok(None);
     };
     if options.until.is_none() && !options.accept_loss {
@@ -215,12 +223,6 @@ fn recover_to(
 ) -> Result<Option<RecoverTo>> {
     let journal = repository.journal(snapshot);
     let Some(target) = target else {
-        if args.files.paths.is_empty() && journal.has_wal() {
-            message!(
-                "note: restoring the state at the end of that backup; the store also has archived WAL: use --latest to replay all of \
-                 it, or --at TIME"
-            );
-        }
         return Ok(None);
     };
     let replay = args.target.clone().recovery(target)?;

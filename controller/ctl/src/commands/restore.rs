@@ -6,6 +6,7 @@ mod confirm;
 pub(crate) mod description;
 pub(crate) mod group;
 pub(crate) mod in_place;
+mod older;
 pub(super) mod on_agent;
 pub(crate) mod original;
 mod owners;
@@ -18,7 +19,7 @@ mod successor;
 pub(crate) use postgres::{start as start_server, start_and_wait};
 
 use crate::{
-    address::Address,
+    address::{Address, At, parse_at},
     cli::{ExistingPolicy, RestoreArgs},
     cluster::Cluster,
     commands::instant,
@@ -27,12 +28,14 @@ use crate::{
     rows::ClusterReportRow,
 };
 use by_kind::KindRestore;
+use holdfast_client::gaps::Shortfall;
 use holdfast_client::restore::{
-    FileOptions, LocalRestore, Prepared, Work, prepare, prepare_without_keys, refuse_rollback_within, select,
-    select_replay, with_spool_hint,
+    FileOptions, LocalRestore, Prepared, RestoreRequest, Work, prepare, prepare_without_keys,
+    refuse_rollback_within, select, select_replay, with_spool_hint,
 };
-use holdfast_core::{Code, Result, message};
+use holdfast_core::{Code, Result, SnapshotId, message};
 use holdfast_driver_postgres::restore::{RecoverTo, connect_command};
+use holdfast_job::gap::Cause;
 use holdfast_net::trace::in_phase;
 use holdfast_restore::{RestoreOptions, Snapshot};
 use report::{Removals, finish};
@@ -44,6 +47,7 @@ pub(crate) struct Planned {
     /// The WAL to replay after a PostgreSQL backup.
     pub(crate) recover_to: Option<RecoverTo>,
     pub(crate) method: Method,
+    pub(crate) shortfall: Shortfall,
 }
 
 pub(crate) enum Method {
@@ -54,10 +58,16 @@ pub(crate) enum Method {
 
 pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut RestoreArgs) -> Result<()> {
     before::resolve(cluster, &mut address, args).await?;
+    successor::refuse_ended(cluster, &address, args).await?;
     successor::warn(cluster, &address, args).await?;
     if let (Some(target), None) = (&args.to, &args.agent) {
         confirm::warn_if_transient(target);
     }
+    older::run(cluster, address, args).await
+}
+
+/// Restores one snapshot, and returns what it could not deliver.
+async fn run_one(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<Shortfall> {
     let request = request::from_args(address, args);
     // A user without the vault's keys cannot open the snapshot, but can have an agent restore its files.
     if args.before.is_none()
@@ -65,16 +75,52 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
     {
         by_kind::reject_repository(&args.git)?;
         args.server.reject_for_files()?;
-        return execute(cluster, &prepared, None, args).await;
+        let shortfall = assess(cluster, &request, prepared.resolved.snapshot, false, args).await?;
+        execute(cluster, &prepared, None, args).await?;
+        return Ok(shortfall);
     }
     let source = request.address.source.clone();
-    let Planned { snapshot, method, .. } =
-        in_phase("prepare", &source, plan(cluster, request.address, args)).await?;
+    let Planned {
+        snapshot,
+        method,
+        shortfall,
+        ..
+    } = in_phase("prepare", &source, plan(cluster, request.address, args)).await?;
     match (method, &args.agent) {
         (Method::Kind(restore), Some(agent)) => restore.run_on_agent(cluster, agent).await,
         (Method::Kind(restore), None) => restore.run_locally().await,
         (Method::Files(prepared), _) => execute(cluster, &prepared, Some(&snapshot), args).await,
+    }?;
+    Ok(shortfall)
+}
+
+/// Determines what the restore of a snapshot cannot deliver, and refuses known damage unless the user has named it.
+async fn assess(
+    cluster: &Cluster,
+    request: &RestoreRequest,
+    snapshot: SnapshotId,
+    is_replay: bool,
+    args: &RestoreArgs,
+) -> Result<Shortfall> {
+    let mut address = request.address.clone();
+    if let Some(time) = request
+        .recovery
+        .at
+        .as_deref()
+        .and_then(|text| parse_at(text).ok())
+    {
+        address.at = time;
     }
+    let mut shortfall = Shortfall::of(cluster, &address, snapshot, &request.scope, is_replay).await?;
+    // The restore of a table refuses an unlogged one, and no other is affected.
+    if !args.dump.table.is_empty() {
+        (shortfall.gaps.open).retain(|open| open.gap.cause != Cause::UnloggedTables);
+    }
+    let is_named = matches!(request.address.at, At::Snapshot(_)) && (!args.group || args.run.is_some());
+    if !is_named {
+        shortfall.gaps.refuse_damage()?;
+    }
+    Ok(shortfall)
 }
 
 /// Restores files or a PostgreSQL cluster. `snapshot` is `None` if the user lacks its keys.
@@ -101,6 +147,7 @@ async fn execute(
 /// Chooses the snapshot and checks the options against it. Prints nothing and does not change the target.
 pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut RestoreArgs) -> Result<Planned> {
     before::resolve(cluster, &mut address, args).await?;
+    successor::refuse_ended(cluster, &address, args).await?;
     let mut request = request::from_args(address, args);
     // A restore that replays recorded commands on top of a snapshot.
     if let Some((base, replay)) = select_replay(cluster, &request).await?
@@ -110,6 +157,7 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
             .await?
     {
         return Ok(Planned {
+            shortfall: assess(cluster, &request, base.root().clear.snapshot, true, args).await?,
             snapshot: base,
             recover_to: None,
             method: Method::Kind(Box::new(restore)),
@@ -119,10 +167,11 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
     // Refuse to overwrite data with an older snapshot that was chosen only because the newest one looks suspicious. WAL
     // replay reaches the same state from any snapshot, so it needs no such check.
     let replaces = args.server.replace || args.kubernetes.existing == Some(ExistingPolicy::Replace);
+    let id = chosen.snapshot.root().clear.snapshot;
     if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || replaces) {
-        let id = chosen.snapshot.root().clear.snapshot;
         refuse_rollback_within(cluster, &request.address, id, &request.scope).await?;
     }
+    let shortfall = assess(cluster, &request, id, chosen.recover_to.is_some(), args).await?;
     // `select` clears the time if it only served to choose the snapshot. It must then not be used as a recovery target.
     args.target.at.clone_from(&request.recovery.at);
     let (snapshot, recover_to) = (chosen.snapshot.clone(), chosen.recover_to.clone());
@@ -136,6 +185,7 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
             snapshot,
             recover_to,
             method: Method::Kind(Box::new(restore)),
+            shortfall,
         });
     }
     // The remaining cases are files and physical PostgreSQL backups.
@@ -144,6 +194,7 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
         snapshot,
         recover_to,
         method: Method::Files(Box::new(prepared)),
+        shortfall,
     })
 }
 

@@ -132,3 +132,10 @@ columns! {
     wide:
     "SNAPSHOTS" => snapshots.collect::<Vec<_>>().join(" "),
 }
+
+impl GroupRow {
+    /// The group's name, if its policy starts the backups of `source`.
+    pub(crate) fn scheduling(&self, source: &SourceRef) -> Option<&str> {
+        (self.policy.is_some() && self.members.contains(source)).then_some(&self.name)
+    }
+}

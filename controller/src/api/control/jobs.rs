@@ -102,6 +102,11 @@ impl Control {
         request: v1::RunCheckRequest,
     ) -> Result<v1::RunCheckResponse> {
         let source = self.source_for(&actor, request.source.as_ref())?;
+        if let Some(reason) = crate::recovery::succession::withdrawal(&self.catalog.view(), &source)? {
+            return Err(crate::wire::invalid(format!(
+                "{source} has ended, because {reason}"
+            )));
+        }
         let agent = match self.member_for(&actor, &source, &request.agent)? {
             Some(agent) => agent,
             None => self.agent_for_check(&source).await?,

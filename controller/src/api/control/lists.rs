@@ -78,7 +78,16 @@ impl Control {
                     .vault(agent.vault)?
                     .map_or_else(String::new, |vault| vault.name.to_string());
                 let connected = self.fleet.is_connected(&agent.name);
-                let mut row = wire_agent(&agent, vault, connected, self.fleet.last_seen(&agent.name));
+                // After a restart of the controller, the last contact that is known is a backup.
+                let last_seen = match self.fleet.last_seen(&agent.name) {
+                    0 => (view.sources_of(&agent.name)?.iter())
+                        .filter(|source| source.agents().count() == 1)
+                        .map(|source| source.latest_at)
+                        .max()
+                        .unwrap_or(0),
+                    seen_at => seen_at,
+                };
+                let mut row = wire_agent(&agent, vault, connected, last_seen);
                 row.may_protect = view.may_register(&agent)?;
                 row.shared_keys
                     .retain(|keys| crate::wire::id(&keys.vault).is_ok_and(|vault| scope.has_vault(vault)));

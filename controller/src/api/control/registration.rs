@@ -3,7 +3,9 @@
 use super::{Control, discovery::served, name_of, policies::parse_policy_change, request_id_of, unexpected};
 use crate::{
     catalog::{
-        Actor, Command, Queries as _, Reply, apply,
+        Actor, CatalogView, Command, Queries as _, Reply,
+        access::AccessQueries as _,
+        apply,
         model::JobWork,
         registration::{RegistrationChange, RegistrationQueries as _, not_permitted},
     },
@@ -12,7 +14,7 @@ use crate::{
     scope::Scope,
     wire::{id, invalid, new_source, wire_job},
 };
-use holdfast_core::{Code, ErrorKind, JobId, Name, SourceRef, VaultId};
+use holdfast_core::{Code, ErrorKind, Generation, JobId, Name, SourceRef, VaultId};
 use holdfast_net::{server::PeerIdentity, status::to_status};
 use holdfast_proto::v1::{self, registration_service_server::RegistrationService};
 use tonic::{Request, Response, Status};
@@ -59,13 +61,24 @@ impl Control {
             Some(existing) => adds_on_change || existing.on_change().is_some(),
             None => !request.on_change.is_empty(),
         };
+        let resets_journal = resets_journal(&view, &new.source, &request)?;
+        let source = new.source.clone();
         drop(view);
         let change = match &request.recovered {
             Some(key) => self.successor_registration(agent, key, new).await?,
             None => RegistrationChange::Register(Box::new(new)),
         };
+        // The reset comes first, because the registration removes the withdrawal that may have justified it.
+        if resets_journal && !request.dry_run {
+            self.change_own_source(agent, change.clone(), true).await?;
+            let actor = Actor::Agent(agent.clone());
+            self.catalog
+                .propose(actor, None, Command::ResetJournal { source })
+                .await?;
+        }
         match self.change_own_source(agent, change, request.dry_run).await? {
             Reply::Put { created, changed } => Ok(v1::RegisterSourceResponse {
+                resets_journal,
                 created,
                 resumed: changed && !created,
                 has_on_change,
@@ -150,6 +163,7 @@ impl Control {
         let joined_at = view.agent(&name.agent)?.map_or(0, |agent| agent.joined_at);
         let is_current = newest.as_ref().is_some_and(|snapshot| {
             snapshot.finished_at >= joined_at
+                && Generation::of_snapshot(snapshot.sequence) == record.generation()
                 && new_roots.is_none_or(|roots| roots.are_in(snapshot.sequence, snapshot.job))
         });
         // The cause of a warning may have been corrected since, which only another backup shows.
@@ -159,7 +173,7 @@ impl Control {
             .transpose()?;
         let outcome = last_job.flatten().and_then(|job| job.outcome);
         let has_warning = (outcome.iter().flat_map(|outcome| &outcome.findings)).any(|finding| {
-            matches!(finding.code(), Code::Warning | Code::Disruption) && finding.fix.is_empty()
+            matches!(finding.code(), Code::Warning | Code::Disruption | Code::Gap) && finding.fix.is_empty()
         });
         if is_backup && is_current && !has_warning {
             return Ok(None);
@@ -257,6 +271,29 @@ impl Control {
             _ => Err(Error::denied(not_permitted(name))),
         }
     }
+}
+
+/// Whether a registration continues a source with another PostgreSQL cluster. That needs the evidence of an upgrade, or a
+/// withdrawal. An empty cluster on a rebuilt host has neither, and must not become the source's latest state.
+fn resets_journal(view: &CatalogView, name: &SourceRef, request: &v1::RegisterSourceRequest) -> Result<bool> {
+    let is_other_cluster = view.source(name)?.is_some_and(|source| {
+        source.snapshots > 0
+            && source
+                .system_id
+                .is_some_and(|id| ![0, id].contains(&request.system_id))
+    });
+    if !is_other_cluster {
+        return Ok(false);
+    }
+    let is_successor = request.is_upgraded || view.registration(name)?.is_withdrawn;
+    if is_successor && !view.requires_approval()? {
+        return Ok(true);
+    }
+    let text = format!(
+        "source {name} already exists, and has the backups of another PostgreSQL cluster; choose another --name or, if \
+         this cluster replaces that one, have an administrator run `holdfastctl journal reset {name} --no-backup`"
+    );
+    Err(Error::refused(ErrorKind::Conflict, text))
 }
 
 fn own_source(agent: &Name, name: &str) -> Result<SourceRef> {

@@ -2,6 +2,7 @@
 //! the search for a successor.
 
 use super::{Control, name_of};
+use crate::recovery::succession::{replacement, withdrawal};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
@@ -104,7 +105,17 @@ impl Control {
                     .map(|name| format!("{name} was not recovered, so group {group} lacks it")),
             );
         }
+        let mut ended = None;
+        if let ([name], false) = (&sources[..], is_group)
+            && let Some(source) = view.source(name)?
+        {
+            ended = match replacement(&view, &*self.fleet, &source)?.and(successor.as_ref()) {
+                Some(successor) => Some(format!("{successor} replaced it after a recovery")),
+                None => withdrawal(&view, name)?.map(Into::into),
+            };
+        }
         Ok(v1::FindSuccessorResponse {
+            ended: ended.unwrap_or_default(),
             successor: successor.unwrap_or_default(),
             notes,
         })

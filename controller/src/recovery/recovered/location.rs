@@ -149,7 +149,12 @@ impl Location<'_> {
         let mut mounts = snapshot
             .left_out
             .iter()
-            .filter(|entry| PathProblem::of(&entry.reason) != PathProblem::LinkTarget)
+            .filter(|entry| {
+                !matches!(
+                    PathProblem::of(&entry.reason),
+                    PathProblem::LinkTarget | PathProblem::Gap
+                )
+            })
             .map(|mount| OsStr::from_bytes(&mount.path));
         mounts.any(|mount| dirs.iter().any(|dir| dir.starts_with(mount)))
     }

@@ -10,16 +10,20 @@ use crate::{
         model::{Loss, RecoveryPoint, RestoreStep, Snapshot, Source},
     },
     error::Result,
-    selection::{self, SnapshotFacts},
+    selection::{self, SnapshotFacts, gaps},
 };
 use holdfast_core::{SourceRef, UnixMillis, format_size};
-use holdfast_job::stored::{PathProblem, SUSPICION};
+use holdfast_job::{
+    gap::Cause,
+    stored::{INCOMPLETE, PathProblem, SUSPICION},
+};
 use holdfast_policy::{
     IfSuspect,
     consistency::rounded_up,
     items::Scope,
     selection::{
         Flaw, Measure, Rule, Selection,
+        gaps::is_within,
         planner::{self, Facts, Plan, Request},
     },
 };
@@ -35,6 +39,8 @@ pub(super) struct SnapshotChoice {
     bounds: Bounds,
     /// Whether the step states what to do about a suspect snapshot.
     is_decided: bool,
+    /// Whether a journal supplies the changes after the snapshot.
+    is_replay: bool,
 }
 
 impl SnapshotChoice {
@@ -67,6 +73,7 @@ impl SnapshotChoice {
             facts,
             bounds,
             is_decided: false,
+            is_replay: source.journal.is_some(),
         })
     }
 
@@ -89,6 +96,15 @@ impl SnapshotChoice {
             for (Facts { candidate, .. }, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
                 if lacks_only_lost_files(snapshot) {
                     (candidate.partial, candidate.anomaly) = (false, true);
+                }
+            }
+        }
+        if step.if_suspect == Some(IfSuspect::LastGood) {
+            let scope = Scope::of_step(step);
+            for (Facts { candidate, .. }, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
+                let recorded = gaps::recorded(snapshot);
+                if (recorded.iter()).any(|gap| gap.cause == Cause::Corrupt && is_within(gap, &scope)) {
+                    candidate.restored_in_test = Some(false);
                 }
             }
         }
@@ -134,6 +150,12 @@ impl SnapshotChoice {
                 Flaw::Partial => (SUSPICION, lacks_only_lost_files(skipped)),
                 _ => (SUSPICION, true),
             };
+            if flaw == Flaw::Partial && !has_choice && !self.is_replay {
+                warnings.push(format!(
+                    "{INCOMPLETE}the partial snapshot {} of {} has newer versions of some data",
+                    skipped.id, self.source
+                ));
+            }
             let advice = if has_choice && !self.is_decided {
                 "; to choose in advance, set `if_suspect: newest` or `if_suspect: last-good` in the step"
             } else {
@@ -213,6 +235,30 @@ pub(super) fn accepts_suspect(source: &Source, step: &RestoreStep) -> Result<boo
         Some(choice) => choice == IfSuspect::Newest,
         None => step.accept_loss && rules_of(source)?.accept_loss_permits_suspect,
     })
+}
+
+/// Returns the finding for a step whose snapshot has gaps. Known damage is refused, unless the step has decided what to do
+/// about a suspect snapshot.
+pub(super) fn check_gaps(
+    view: &impl Queries,
+    snapshot: &Snapshot,
+    step: &RestoreStep,
+) -> Result<Option<String>> {
+    let mut gaps = gaps::within(view, snapshot, &Scope::of_step(step))?;
+    // The step has accepted that loss, so its snapshot has everything that existed.
+    if lacks_only_lost_files(snapshot) {
+        gaps.open.retain(|open| open.gap.cause != Cause::Unreadable);
+    }
+    let Some(text) = gaps.sentence() else {
+        return Ok(None);
+    };
+    if gaps.known_damage().is_some() && step.if_suspect.is_none() {
+        return Err(not_found(format!(
+            "{SUSPICION}{text}; set `if_suspect: newest` or `if_suspect: last-good` in the step, or give \
+             `host recover` the option --accept-suspect"
+        )));
+    }
+    Ok(Some(format!("{INCOMPLETE}{text}")))
 }
 
 /// Whether a snapshot is partial only because roots have lost their files, so that it has everything that existed.

@@ -4,6 +4,7 @@
 
 mod btrfs;
 mod damage;
+mod gaps;
 mod locks;
 
 use crate::sources::redis::{assert_reports, ctl};
@@ -231,7 +232,7 @@ fn side_files_are_merged_in_backups_and_removed_in_restores() {
     file.write_all_at(&[0; 8192], 40_960).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let failure = format!(
-        "1 SQLite database failed `integrity_check`: {}",
+        "{}: this SQLite database failed `integrity_check`",
         journaled.display()
     );
     assert_reports(test(), FINDINGS, &failure);
@@ -252,8 +253,10 @@ fn data_that_cannot_be_read_consistently_is_named() {
             fs::write(root.join(dir).join(file), "1").unwrap();
         }
     }
-    let backup = cluster.backup(SOURCE).expect_code(FINDINGS);
-    let printed = backup.text() + &backup.stderr;
+    let _ = cluster.backup(SOURCE).expect_code(FINDINGS);
+    let printed = ctl(&cluster, &format!("get snapshots {SOURCE} -o json"))
+        .ok()
+        .text();
     for product in ["PostgreSQL", "MySQL or MariaDB", "MongoDB"] {
         assert_eq!(
             printed.matches(&format!("of a running {product} server")).count(),
@@ -273,12 +276,6 @@ fn data_that_cannot_be_read_consistently_is_named() {
     let path = bank.database.display();
     assert!(
         printed.contains(&format!("FAILED {path}: this SQLite database may be corrupt")),
-        "{printed}"
-    );
-    assert!(
-        printed.contains(&format!(
-            "changed while being read, and may be inconsistent: {path}"
-        )),
         "{printed}"
     );
     bank.next_commit();

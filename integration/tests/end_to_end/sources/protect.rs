@@ -1,6 +1,7 @@
 //! `holdfast-agent protect`. Every command selects its server, because other tests run servers on the same machine.
 
 mod console;
+mod continuity;
 mod files;
 mod host_lists;
 mod postgres;

@@ -7,14 +7,14 @@ use super::{
 };
 use crate::{
     engine::live::open_parent,
-    selection::Root,
+    selection::{Root, open_beneath},
     settled_stat::SettledStat,
     sqlite::{self, Failure, Unmerged},
 };
 use holdfast_core::Result;
 use holdfast_job::stored::UNUSABLE_DATABASE;
 use holdfast_restore::sqlite::{WAL, pending};
-use rustix::fs::{Stat, fstat};
+use rustix::fs::{OFlags, Stat, fstat};
 use std::{
     os::fd::{AsFd as _, OwnedFd},
     path::Path,
@@ -28,9 +28,12 @@ const HIDDEN_LOG: &str = "its application keeps the write-ahead log elsewhere, a
 pub(super) fn read(reader: &FileReader<'_>, sink: &mut Sink, root: &Root, path: &Path) -> Result<()> {
     let ((dir, name), live) = (open_parent(root, path)?, &reader.shared.live);
     let has_hidden_log = sqlite::has_hidden_log(dir.as_fd(), name);
-    let result = match has_hidden_log {
-        true => Err(Failure::Incomplete(HIDDEN_LOG.into())),
-        false => read_consistently(reader, sink, &dir, name)?,
+    let result = if has_hidden_log {
+        Err(Failure::Incomplete(HIDDEN_LOG.into()))
+    } else if let Some(original) = original_if_corrupt(reader, root, path, &dir)? {
+        read_copy(reader, sink, &original, name)?
+    } else {
+        read_consistently(reader, sink, &dir, name)?
     };
     let (reading, unmerged) = match result {
         Ok(reading) => (reading, None),
@@ -55,6 +58,33 @@ pub(super) fn read(reader: &FileReader<'_>, sink: &mut Sink, root: &Root, path: 
     reader.finish(sink, reading)
 }
 
+/// Returns the live directory of a database that is corrupt in the file system snapshot from which it is read. A snapshot
+/// can lack pages that the application had not synced. An intact database is not replaced, because it matches the
+/// other files.
+fn original_if_corrupt(
+    reader: &FileReader<'_>,
+    root: &Root,
+    path: &Path,
+    dir: &OwnedFd,
+) -> Result<Option<OwnedFd>> {
+    let shared = reader.shared;
+    let (Some(original), Some(work_dir)) = (&root.original_dir, &shared.live.copy_dir) else {
+        return Ok(None);
+    };
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    let checked = sqlite::check(dir.as_fd(), name, &work_dir.lock(), &shared.cancel);
+    shared.check_cancelled()?;
+    if !matches!(checked, Err(Failure::Corrupt(_))) {
+        return Ok(None);
+    }
+    let parent = path.parent().unwrap_or(Path::new(""));
+    Ok(Some(open_beneath(
+        original,
+        parent,
+        OFlags::RDONLY | OFlags::DIRECTORY,
+    )?))
+}
+
 /// Reads a database directly if it is idle and has no pending side file, and otherwise through a copy.
 fn read_consistently(
     reader: &FileReader<'_>,
@@ -62,7 +92,6 @@ fn read_consistently(
     dir: &OwnedFd,
     name: &[u8],
 ) -> Result<std::result::Result<Reading, Failure>> {
-    let shared = reader.shared;
     let before = SettledStat::wait_for(reader.fd)?;
     if before.is_settled && sqlite::is_self_contained(dir.as_fd(), name, reader.fd) {
         let reading = reader.read_once(sink, reader.fd, &before)?;
@@ -70,6 +99,17 @@ fn read_consistently(
             return Ok(Ok(reading));
         }
     }
+    read_copy(reader, sink, dir, name)
+}
+
+/// Reads a consistent copy of the database `name` in `dir`.
+fn read_copy(
+    reader: &FileReader<'_>,
+    sink: &mut Sink,
+    dir: &OwnedFd,
+    name: &[u8],
+) -> Result<std::result::Result<Reading, Failure>> {
+    let shared = reader.shared;
     let Some(copy_dir) = shared.live.copy_dir.as_ref().map(|copy_dir| copy_dir.lock()) else {
         return Ok(Err(Failure::Incomplete(
             "there is no directory for the copy".into(),

@@ -85,23 +85,71 @@ pub(super) struct ReadOptions<'r> {
 impl FileReader<'_> {
     /// Reads the file, and repeats that a bounded number of times if it changed during the read.
     pub fn read_until_stable(&self, sink: &mut Sink) -> Result<()> {
-        let (is_live, mut attempt) = (self.options.is_live, 0);
+        let is_live = self.options.is_live;
+        let mut attempt = 0;
+        let mut previous_size = i64::MAX;
         loop {
             let before = if is_live {
                 SettledStat::without_waiting(self.fd)?
             } else {
                 SettledStat::wait_for(self.fd)?
             };
-            let reading = self.read_once(sink, self.fd, &before)?;
+            // A disk image or an embedded database grows too, but is not only appended to.
+            let is_growing = before.stat.st_size > previous_size && self.options.strategy != Strategy::Fixed;
+            let reading = match is_growing {
+                true => self.read_growing(sink, &before)?,
+                false => self.read_once(sink, self.fd, &before)?,
+            };
             if !reading.has_changed || is_live || attempt == REREADS_MAX {
                 return self.finish(sink, reading);
             }
             attempt += 1;
+            previous_size = before.stat.st_size;
         }
+    }
+
+    /// Reads a file up to its size in `before`. It counts as unchanged if those bytes are the same before and after.
+    fn read_growing(&self, sink: &mut Sink, before: &SettledStat) -> Result<Reading> {
+        let size = before.stat.st_size as u64;
+        let hash = self.hash_up_to(size)?;
+        let mut reading = self.read_up_to(sink, self.fd, before, size)?;
+        if reading.has_changed && reading.bytes_read == size && self.hash_up_to(size)? == hash {
+            reading.has_changed = false;
+            reading.may_change_undetected = true;
+        }
+        Ok(reading)
+    }
+
+    fn hash_up_to(&self, size: u64) -> Result<blake3::Hash> {
+        let mut hasher = blake3::Hasher::new();
+        let mut bytes = Vec::new();
+        for offset in (0..size).step_by(SEGMENT_LEN) {
+            self.shared.check_cancelled()?;
+            bytes.clear();
+            let wanted = (size - offset).min(SEGMENT_LEN as u64) as usize;
+            read_into(self.shared, self.fd, offset, &mut bytes, wanted)?;
+            hasher.update(&bytes);
+        }
+        Ok(hasher.finalize())
     }
 
     /// Reads `content`, which is the file or a copy of it, and whose status is `before`.
     pub fn read_once(&self, sink: &mut Sink, content: &OwnedFd, before: &SettledStat) -> Result<Reading> {
+        // Stop at a live file's initial size. PostgreSQL restores any data that is appended during the backup from its WAL.
+        let limit = match self.options.is_live {
+            true => before.stat.st_size as u64,
+            false => u64::MAX,
+        };
+        self.read_up_to(sink, content, before, limit)
+    }
+
+    fn read_up_to(
+        &self,
+        sink: &mut Sink,
+        content: &OwnedFd,
+        before: &SettledStat,
+        limit: u64,
+    ) -> Result<Reading> {
         let (shared, options) = (self.shared, self.options);
         let no_content = Content::Inline(Vec::new());
         let previous_content = match &self.listed.kind {
@@ -133,9 +181,7 @@ impl FileReader<'_> {
             },
             fd: content,
             options,
-            // Stop at a live file's initial size. PostgreSQL restores any data that is appended during the backup from
-            // its WAL.
-            limit: if options.is_live { size } else { u64::MAX },
+            limit,
             checksums: ChecksumResult::default(),
         };
         let outcome = pass.read_all(&before.stat, &mut window);

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use rustix::fs::Stat;
 use std::{os::fd::OwnedFd, path::PathBuf, sync::OnceLock};
 
-/// Maximum number of paths in each list.
-const LISTED_MAX: usize = 10;
+/// Maximum number of paths in each list. It exceeds the number of gaps that a snapshot records one by one.
+const LISTED_MAX: usize = 64;
 
 /// The first paths that were recorded.
 #[derive(Default)]
@@ -23,6 +23,15 @@ impl PathList {
         if paths.len() < LISTED_MAX && !paths.contains(&path) {
             paths.push(path);
         }
+    }
+
+    /// The recorded directory that contains `path`.
+    pub fn containing(&self, path: &[u8]) -> Option<Vec<u8>> {
+        let contains = |dir: &&Vec<u8>| {
+            path.strip_prefix(&dir[..])
+                .is_some_and(|rest| rest.starts_with(b"/"))
+        };
+        self.0.lock().iter().find(contains).cloned()
     }
 
     pub fn into_sorted(self) -> Vec<Vec<u8>> {
@@ -42,6 +51,10 @@ pub(crate) struct LiveData {
     pub changed: PathList,
     /// The data directories of running database servers.
     pub server_dirs: PathList,
+    /// Those in which a file changed while it was read.
+    pub busy_server_dirs: PathList,
+    /// The skipped mount points that may hold data.
+    pub remote_mounts: PathList,
     /// The recovery kits that were skipped.
     pub kits: PathList,
     /// Whether the parent trees are those of this backup's first pass.

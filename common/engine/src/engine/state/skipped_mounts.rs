@@ -29,7 +29,7 @@ impl SkippedMounts {
         paths
             .map(|path| Problem {
                 path: path.into(),
-                reason: "another file system is mounted there, and cross_mounts is off".into(),
+                reason: "a network or temporary file system is mounted there, and cross_mounts is off".into(),
             })
             .collect()
     }

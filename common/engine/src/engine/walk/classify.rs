@@ -324,7 +324,7 @@ impl<'c> Classifier<'c> {
                 return Some(entry_from_stat(name.to_vec(), stat, empty_dir(shared)));
             }
             Some(Absent::Skipped(reason)) => Some(reason),
-            None => selection.left_out(self.dir, directory.dev, name, stat),
+            None => selection.left_out(directory.root, &path, self.dir, directory.dev, stat),
         };
         if let Some(reason) = left_out {
             let entry = entry_from_stat(name.to_vec(), stat, empty_dir(shared));
@@ -353,7 +353,7 @@ impl<'c> Classifier<'c> {
         let opened_stat = rustix::fs::fstat(&dir).ok();
         let mounted = opened_stat.filter(|opened| opened.st_dev != stat.st_dev);
         if let Some(mounted) = &mounted
-            && let Some(reason) = selection.left_out(self.dir, directory.dev, name, mounted)
+            && let Some(reason) = selection.left_out(directory.root, &path, self.dir, directory.dev, mounted)
         {
             let entry = entry_from_stat(name.to_vec(), mounted, empty_dir(shared));
             return Some(left_out::skipped_dir_entry(

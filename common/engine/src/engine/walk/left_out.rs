@@ -20,6 +20,9 @@ pub(super) fn skipped_dir_entry(
     add(&shared.stats.skipped, 1);
     if reason == LeftOut::Mount {
         shared.skipped_mounts.add(directory.full_path(shared, path));
+        if shared.settings.selection.may_hold_data(directory.root, path) {
+            shared.live.remote_mounts.add(directory.full_path(shared, path));
+        }
     }
     let attributes = Attributes {
         left_out: Some(reason),

@@ -55,7 +55,13 @@ impl Directory {
     /// Reports a file that is stored although it changed while it was read.
     pub fn report_changed(&self, shared: &Shared, path: &Path) {
         add(&shared.stats.files_changing, 1);
-        shared.live.changed.add(self.full_path(shared, path));
+        let (live, path) = (&shared.live, self.full_path(shared, path));
+        match live.server_dirs.containing(&path) {
+            Some(dir) => live.busy_server_dirs.add(dir),
+            // `journalctl` reads the journals of systemd in any state.
+            None if path.ends_with(b".journal") => {}
+            None => live.changed.add(path),
+        }
     }
 
     /// Reports the loss of `file_count` files that the previous backup contained.

@@ -9,28 +9,29 @@ use super::{
 };
 use crate::config::drop_in::{path_list, path_text};
 use holdfast_core::{Result, fault};
-use std::path::PathBuf;
+use std::{
+    os::unix::fs::MetadataExt as _,
+    path::{Component, Path, PathBuf},
+};
 
 /// Maximum number of characters of a path in a source's default name.
 const SUFFIX_LEN_MAX: usize = 57;
 
-/// Plans the set-up of `paths`, which are normalized. `given` is their spelling on the command line. `describe`
+/// Plans the set-up of `paths`, which [`as_typed`] has returned. `describe`
 /// receives them as text, checks them, adds its notes and returns the source.
 pub async fn plan<'a>(
     host: &'a Host,
     kind: &str,
-    given: &[PathBuf],
     paths: &[PathBuf],
     describe: impl FnOnce(&mut Plan<'a>, Vec<String>) -> Result<SourceData>,
 ) -> Result<Plan<'a>> {
-    plan_with(host, kind, given, paths, describe, |_, _| Ok(Vec::new())).await
+    plan_with(host, kind, paths, describe, |_, _| Ok(Vec::new())).await
 }
 
 /// As [`plan`], and also allows restores below the directories that `restore_targets` returns.
 pub async fn plan_with<'a>(
     host: &'a Host,
     kind: &str,
-    given: &[PathBuf],
     paths: &[PathBuf],
     describe: impl FnOnce(&mut Plan<'a>, Vec<String>) -> Result<SourceData>,
     restore_targets: impl FnOnce(&mut Plan<'a>, &Record) -> Result<Vec<PathBuf>>,
@@ -41,22 +42,13 @@ pub async fn plan_with<'a>(
         roots.push(path_text(path)?.to_owned());
     }
     let suffix = name_suffix(host, kind, paths);
-    let mut record = selector::record(host, kind, &suffix, |record| record.paths == paths)?;
+    let mut record = selector::record(host, kind, &suffix, |record| are_same(&record.paths, paths))?;
     record.paths = paths.to_vec();
     let mut plan = Plan::new(format!(
         "Protect {} as {}:",
         roots.join(", "),
         host.registrar.source(&record.name)
     ));
-    for link in given.iter().filter(|path| {
-        path.ancestors()
-            .any(|part| part.components().as_path().is_symlink())
-    }) {
-        plan.note(format!(
-            "{} leads through a symbolic link. If that is changed, its new target is not backed up. To cover both, protect a directory that contains them.",
-            link.display()
-        ));
-    }
     let data = describe(&mut plan, roots)?;
     let targets = restore_targets(&mut plan, &record)?;
     configure(host, &mut plan, &record, &targets)?;
@@ -94,7 +86,10 @@ pub fn configure<'a>(
     record: &Record,
     restore_targets: &[PathBuf],
 ) -> Result<()> {
-    let mut settings = path_list("allow", &record.paths)?;
+    let mut settings = path_list(
+        "allow",
+        &Vec::from_iter(record.paths.iter().map(|path| allowed(path))),
+    )?;
     if !restore_targets.is_empty() {
         settings.extend(path_list("restore_targets", restore_targets)?);
     }
@@ -104,15 +99,52 @@ pub fn configure<'a>(
 
 /// Plans `--undo` for the source of `paths`, or for the only source of the kind if there are none.
 pub async fn undo<'a>(host: &'a LocalHost, kind: &str, paths: &[PathBuf]) -> Result<Plan<'a>> {
-    let paths = normalized(paths);
-    let Some(record) =
-        selector::record_to_undo(host, kind, |record| paths.is_empty() || record.paths == paths)?
+    let Some(record) = selector::record_to_undo(host, kind, |record| {
+        paths.is_empty() || are_same(&record.paths, paths)
+    })?
     else {
         return Ok(selector::nothing_to_undo());
     };
     let mut plan = withdrawal::plan(host, record).await?;
     host.remove(&mut plan, &record.name, &["record"]);
     Ok(plan)
+}
+
+/// Makes paths absolute, but retains their symbolic links, which each backup then follows.
+pub fn as_typed(paths: &[PathBuf]) -> Vec<PathBuf> {
+    let absolute = |path: &PathBuf| match std::path::absolute(path) {
+        Ok(path) if !path.components().any(|part| part == Component::ParentDir) => {
+            path.components().collect()
+        }
+        _ => real_path(path),
+    };
+    let mut paths: Vec<PathBuf> = paths.iter().map(absolute).collect();
+    paths.sort();
+    let mut targets = std::collections::BTreeSet::new();
+    paths.retain(|path| targets.insert(real_path(path)));
+    paths
+}
+
+/// Whether two lists of paths lead to the same files.
+pub fn are_same(a: &[PathBuf], b: &[PathBuf]) -> bool {
+    normalized(a) == normalized(b)
+}
+
+/// The entry of `allow` for a path. It follows the links of root and of the agent's account. Another owner could redirect
+/// a link to any file, so such a link may move only within its own directory, as that of a deployment tool does.
+fn allowed(path: &Path) -> PathBuf {
+    let trusted_owners = [0, rustix::process::geteuid().as_raw()];
+    let is_foreign_link = |part: &&Path| {
+        (part.symlink_metadata())
+            .is_ok_and(|found| found.is_symlink() && !trusted_owners.contains(&found.uid()))
+    };
+    let Some(link) = path.ancestors().filter(is_foreign_link).last() else {
+        return path.into();
+    };
+    let target = real_path(path);
+    let dir = link.parent().map(real_path);
+    dir.filter(|dir| target.starts_with(dir) && dir.metadata().is_ok_and(|found| found.uid() != 0))
+        .unwrap_or(target)
 }
 
 /// Resolves links, so that each directory has one spelling.

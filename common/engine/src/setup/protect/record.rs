@@ -60,6 +60,9 @@ pub struct Record {
     /// Its value. Older records lack it, and mean 512.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_wal_mib: Option<u64>,
+    /// Whether the user has accepted that unlogged tables are restored empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_unlogged: bool,
 }
 
 /// The login with which `protect` changes a server.
@@ -120,6 +123,7 @@ impl Record {
             shared_source: None,
             keeps_wal: false,
             kept_wal_mib: None,
+            omits_unlogged: false,
         })
     }
 

@@ -48,6 +48,12 @@ pub struct SourceData {
     pub on_change: Option<bool>,
     /// The `max_replay` of a new PostgreSQL source, in MiB; 0 for none.
     pub max_replay_mib: u32,
+    /// The cluster of a PostgreSQL server; 0 if it is unknown.
+    pub system_id: u64,
+    /// Whether that cluster has replaced the source's in a major upgrade.
+    pub is_upgraded: bool,
+    /// Whether the plan has stated that the backups will have gaps.
+    pub expects_gaps: bool,
     /// Whether the plan omits the check of the source.
     pub skips_check: bool,
     /// The subject of the findings of the check that the plan has already explained.
@@ -66,6 +72,8 @@ pub enum OnChange {
 /// The effect of a registration. An existing source keeps its settings and its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Registered {
+    /// The source continues with another PostgreSQL cluster.
+    Upgraded,
     Created,
     /// The source had been withdrawn.
     Resumed,
@@ -127,6 +135,8 @@ impl Registrar {
             policy: policy.map(ToString::to_string).unwrap_or_default(),
             dry_run,
             max_replay_mib: data.max_replay_mib,
+            system_id: data.system_id,
+            is_upgraded: data.is_upgraded,
             on_change: if data.on_change == Some(true) {
                 ON_CHANGE_DELAY
             } else {
@@ -138,6 +148,7 @@ impl Registrar {
             across_failover(|| async { self.client.clone().register_source(request.clone()).await }).await?;
         let effect = match (response.created, response.resumed) {
             (true, _) => Registered::Created,
+            _ if response.resets_journal => Registered::Upgraded,
             (_, true) => Registered::Resumed,
             _ => Registered::Unchanged,
         };

@@ -41,15 +41,14 @@ pub async fn register_all<'a>(
 ) -> Result<()> {
     let mut registered = Vec::new();
     for (record, data) in sources {
-        let (has_check, expected) = (!data.skips_check, data.expected_finding);
-        add_registration(host, plan, &record, data).await?;
-        registered.push((record.name, has_check, expected));
+        add_registration(host, plan, &record, data.clone()).await?;
+        registered.push((record.name, data));
     }
-    for (name, has_check, expected) in registered {
-        if has_check {
-            add_check(host, plan, name.clone(), expected);
+    for (name, data) in registered {
+        if !data.skips_check {
+            add_check(host, plan, name.clone(), data.expected_finding);
         }
-        plan.step(BACKUP_STEP, back_up(host, name));
+        plan.step(BACKUP_STEP, back_up(host, name, data.expects_gaps));
     }
     Ok(())
 }
@@ -65,6 +64,7 @@ pub async fn register_node<'a>(
     next: Option<String>,
 ) -> Result<()> {
     let (registrar, expected) = (&host.registrar, data.expected_finding);
+    let expects_gaps = data.expects_gaps;
     let source = registrar.source(&record.name);
     let (text, needs_approval) = if record.agent.as_ref() == Some(&source.agent) {
         add_registration(host, plan, record, data).await?;
@@ -99,7 +99,7 @@ pub async fn register_node<'a>(
     });
     if is_complete {
         add_check(host, plan, record.name.clone(), expected);
-        plan.step(BACKUP_STEP, back_up(host, record.name.clone()));
+        plan.step(BACKUP_STEP, back_up(host, record.name.clone(), expects_gaps));
     }
     Ok(())
 }
@@ -148,6 +148,9 @@ async fn add_registration<'a>(
             "Register {source} with the policy {}",
             policy.map_or("standard", Name::as_str)
         )),
+        Registered::Upgraded => Some(format!(
+            "Continue {source} with this cluster; earlier times remain recoverable with the former version's programs"
+        )),
         Registered::Resumed => Some(format!("Resume {source}")),
         Registered::Unchanged if on_change == OnChange::Added => {
             Some(format!("Turn on backups on change for {source}"))
@@ -185,7 +188,7 @@ fn add_check<'a>(host: &'a Host, plan: &mut Plan<'a>, name: Name, expected: Opti
 }
 
 /// Takes the first backup, and reports the source's state as the controllers see it.
-async fn back_up(host: &Host, name: Name) -> Result<()> {
+async fn back_up(host: &Host, name: Name, expects_gaps: bool) -> Result<()> {
     let (registrar, source) = (&host.registrar, host.registrar.source(&name));
     let last_reason = Cell::new(String::new());
     let explain_wait = |state: &GetOwnSourceResponse, is_settled: bool| {
@@ -211,6 +214,20 @@ async fn back_up(host: &Host, name: Name) -> Result<()> {
             job.error
         );
         return Err(refusal(ErrorKind::Partial, text, next));
+    }
+    let findings = job.iter().flat_map(|job| &job.findings);
+    let gaps = Vec::from_iter((findings.filter(|found| found.code() == Code::Gap)).map(|found| &*found.why));
+    if !gaps.is_empty() {
+        let text = format!("{source} is set up, but at risk: {}", gaps.join("\n"));
+        if !expects_gaps {
+            return Err(refusal(
+                ErrorKind::Findings,
+                text,
+                "close those gaps, and repeat this command",
+            ));
+        }
+        print(&format!("\n{text}"));
+        return Ok(());
     }
     let state = registrar
         .wait_for_state(&name, |state| {

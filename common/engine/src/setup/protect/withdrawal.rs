@@ -120,7 +120,7 @@ async fn withdraw<'a>(host: &LocalHost, name: &Name, registered_by: Option<&Name
     let source = registrar.source(name);
     let mut plan = Plan::new(format!("Stop protecting {source}:"));
     if registrar.withdraw(name, true).await? {
-        plan.note(format!("Existing backups remain restorable. The source is reported as at risk until an administrator runs: holdfastctl policy set none --source {source}"));
+        plan.note(format!("Existing backups remain restorable by time or by snapshot. The source is reported as at risk until an administrator runs: holdfastctl backup pause {source}"));
     }
     if let Some(former) = registered_by.filter(|agent| **agent != source.agent) {
         plan.note(format!("This host set the source up as {former}/{name}, which it cannot withdraw under its new name. If that agent still exists, an administrator must run: holdfastctl delete agent {former}"));

@@ -90,7 +90,6 @@ fn register(request: &Registration<'_>) -> Option<String> {
         databases: request.roots.to_vec(),
         exclude_databases: request.exclude.to_vec(),
         continuous: request.is_continuous,
-        yield_to_locks: true,
         ..Settings::default()
     };
     settings.validate().ok()?;

@@ -112,7 +112,7 @@ impl Default for Settings {
             exclude_tables: Vec::new(),
             content: Content::All,
             globals: true,
-            yield_to_locks: false,
+            yield_to_locks: true,
             continuous: false,
             jobs: None,
         }

@@ -59,11 +59,11 @@ impl Service for FilesArgs {
         if self.paths.is_empty() {
             return repeat::arguments(host, self).await?.plan(host).await;
         }
-        let paths = paths::normalized(&self.paths);
+        let paths = paths::as_typed(&self.paths);
         let describe = |plan: &mut Plan<'a>, roots: Vec<String>| self.describe(host, plan, &paths, roots);
         let targets =
             |plan: &mut Plan<'a>, record: &Record| in_place::choose(host, plan, record, self.allow_in_place);
-        paths::plan_with(host, KIND, &self.paths, &paths, describe, targets).await
+        paths::plan_with(host, KIND, &paths, describe, targets).await
     }
 
     async fn undo<'a>(&self, host: &'a LocalHost) -> Result<Plan<'a>> {
@@ -96,12 +96,11 @@ impl FilesArgs {
         }
         for (kind, driver) in host.setups {
             for dir in driver.live_directories() {
-                if paths.iter().any(|path| dir.starts_with(path)) {
-                    plan.note(format!("A database is running in {}, so a copy of its files may be unusable. Also run: holdfast-agent protect {kind}", dir.display()));
+                if paths::normalized(paths).iter().any(|path| dir.starts_with(path)) {
+                    plan.note(format!("A database is running in {}. This source is at risk until that has its own: holdfast-agent protect {kind}", dir.display()));
                 }
             }
         }
-        plan.note("Other file systems that are mounted below these paths are not included.");
         if self.on_change {
             try_watching(&spec.roots, &spec.exclude, &host.config.state_dir)?;
         }

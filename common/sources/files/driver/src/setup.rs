@@ -4,7 +4,8 @@ use crate::{Driver, KIND, discovery, protect::FilesArgs};
 use async_trait::async_trait;
 use holdfast_core::{Result, SourceRef};
 use holdfast_engine::{
-    selection::{EntryAction, Selection},
+    detect::Mount,
+    selection::{EntryAction, MountKind, Selection},
     setup::{
         SetupDriver,
         coverage::{Covered, HostSources, Root, is_same_volume},
@@ -59,8 +60,12 @@ fn roots(source: &str, spec: &FilesSpec, allow: &[PathBuf]) -> Vec<Root> {
             kind: KIND,
             path,
             filter: Box::new(move |step, mounts| {
+                let dir = top.join(step);
+                let is_local = |mount: &Mount| MountKind::of(&dir, &mount.fs_type) == MountKind::Local;
                 rules.fate_by_name(|| step.to_owned(), true) == Some(EntryAction::Take)
-                    && (cross_mounts || is_same_volume(mounts, &top, &top.join(step)))
+                    && (cross_mounts
+                        || mounts.get(&dir).is_none_or(is_local)
+                        || is_same_volume(mounts, &top, &dir))
             }),
             stores: |_| true,
         })

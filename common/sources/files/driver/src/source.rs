@@ -1,7 +1,7 @@
 //! The source kind `files`, which backs up directory trees and single files.
 
 mod links;
-pub mod live;
+mod live;
 mod lost;
 
 pub use lost::record_missing;
@@ -55,7 +55,6 @@ impl SourceKind for Files {
         Ok(Box::new(FilesCapture {
             selection: Arc::new(selection),
             notes: Vec::new(),
-            warnings: Vec::new(),
         }))
     }
 }
@@ -63,14 +62,13 @@ impl SourceKind for Files {
 struct FilesCapture {
     selection: Arc<Selection>,
     notes: Vec<String>,
-    warnings: Vec<String>,
 }
 
 #[async_trait]
 impl Capture for FilesCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let mut outcome = read_trees(writer, &self.selection).await?;
-        self.warnings = Vec::from_iter(live::server_warning(writer, &outcome).await?);
+        live::add_server_gaps(writer, &mut outcome).await?;
         let targets = links::uncovered(writer.context, &self.selection).await;
         let describe = |target: &Problem| {
             format!(
@@ -87,10 +85,6 @@ impl Capture for FilesCapture {
 
     fn notes(&self) -> Vec<String> {
         self.notes.clone()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.warnings.clone()
     }
 
     /// The accounts of Holdfast's image have nothing to do with the files that are mounted in it.
@@ -112,6 +106,7 @@ pub async fn read_trees(writer: &SnapshotWriter<'_>, selection: &Arc<Selection>)
     }
     let may_be_emptied = writer.session.ignores_anomalies;
     lost::report(writer.parent_trees(), &kept, may_be_emptied, &mut outcome, stats);
+    live::add_mount_gaps(writer, &mut outcome).await?;
     outcome.inventory = Some(items::of_trees(selection, &outcome.trees, &kept));
     Ok(outcome)
 }

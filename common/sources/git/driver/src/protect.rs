@@ -35,7 +35,7 @@ impl Service for GitArgs {
             let word = |server: &GitServer| selector::shell_word(&server.root);
             vec![selector::server(host, &detect::git(), |_| true, word)?.root]
         } else {
-            paths::normalized(&self.paths)
+            paths::as_typed(&self.paths)
         };
         let describe = |plan: &mut Plan<'a>, roots: Vec<String>| -> Result<SourceData> {
             for (path, problem) in find_problems(&roots, &paths, &host.config.state_dir)? {
@@ -48,7 +48,7 @@ impl Service for GitArgs {
                 ..SourceData::default()
             })
         };
-        paths::plan(host, KIND, &self.paths, &paths, describe).await
+        paths::plan(host, KIND, &paths, describe).await
     }
 
     async fn undo<'a>(&self, host: &'a LocalHost) -> Result<Plan<'a>> {

@@ -63,6 +63,9 @@ pub struct ClusterConfig {
     pub spool: Option<Size>,
     /// Where the server's data directory is on this host, if the server sees it under another path, as in a container.
     pub data_directory: Option<PathBuf>,
+    /// Whether unlogged tables may be restored empty. Otherwise, they are a gap of each backup.
+    #[serde(default)]
+    pub omit_unlogged: bool,
     /// Trusted CA certificates in PEM format. Defaults to the system's.
     pub tls_ca_file: Option<PathBuf>,
     /// The client certificate in PEM format.

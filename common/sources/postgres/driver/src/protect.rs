@@ -10,6 +10,7 @@ mod patroni;
 mod role;
 mod slot_limit;
 mod undo;
+mod unlogged;
 mod wal_keep;
 
 use crate::{
@@ -56,6 +57,9 @@ pub struct PostgresArgs {
     /// Set max_slot_wal_keep_size, such as 50GiB. It limits every slot of the server, and lets the agent's slot retain WAL while the agent is stopped.
     #[arg(long, value_name = "SIZE")]
     pub slot_limit: Option<Size>,
+    /// Accept that a restore leaves unlogged tables empty. Otherwise, they put the source at risk.
+    #[arg(long)]
+    pub omit_unlogged: bool,
     /// Superuser that makes the changes. Defaults to the name of the server's account.
     #[arg(long, value_name = "ROLE")]
     pub user: Option<String>,
@@ -80,7 +84,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     let server = select(host, args, &scan)?;
     let mut record = find_record(host, args, &scan.found, &server)?;
     let admin = Admin::connect(&server, args, Some(&record)).await?;
-    check_record(host, &admin, &server, &mut record).await?;
+    let is_upgraded = check_record(host, &admin, &server, &mut record).await?;
     let recorded = logins(host, &record);
     let cluster = choose_source(host, &admin, &server, &mut record).await?;
     let mut patroni = Patroni::detect(&admin, &server).await?;
@@ -110,6 +114,8 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     let mut former_dirs = std::mem::replace(&mut record.paths, vec![server.data_dir.clone()]);
     (record.port, record.admin) = (Some(server.port), admin.login.to_record());
     add_server_notes(&mut plan, &admin, &server, &record, &role.name);
+    record.omits_unlogged |= args.omit_unlogged;
+    let expects_gaps = unlogged::decide(host, &mut plan, &admin, &server, &mut record).await?;
     if is_replicated {
         cluster.add_notes(&mut plan);
     }
@@ -190,6 +196,11 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
             ("source", &source.to_string()),
         ],
     ));
+    if record.omits_unlogged
+        && let Some(own) = settings[KIND][record.name.as_str()].as_table_mut()
+    {
+        own.insert("omit_unlogged".into(), true.into());
+    }
     if next.is_none() && login.password.is_some() {
         login.test(&mut plan, &admin, &roles, connection, record.is_streamed);
     }
@@ -205,6 +216,12 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
         kind: KIND,
         is_continuous: record.is_streamed,
         max_replay_mib,
+        expects_gaps,
+        is_upgraded,
+        system_id: (record.system_id.as_deref())
+            .filter(|_| shared.is_none())
+            .and_then(|id| id.parse().ok())
+            .map_or(0, i64::cast_unsigned),
         // The plan has already stated that a standby's WAL is not archived.
         expected_finding: (!record.is_streamed).then_some("socket"),
         ..SourceData::default()
@@ -227,13 +244,14 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     Ok(plan)
 }
 
-/// Completes a new record, and refuses one of another cluster.
+/// Completes a new record, and refuses one of an unrelated cluster. Returns whether the server is the upgraded successor
+/// of the record's cluster.
 async fn check_record(
     host: &Host,
     admin: &Admin,
     server: &PostgresServer,
     record: &mut Record,
-) -> Result<()> {
+) -> Result<bool> {
     if host.is_new(record) {
         if let Some(section) = location::section_of(host, server) {
             return Err(selector::already_configured(KIND, section));
@@ -244,16 +262,28 @@ async fn check_record(
         .value("SELECT system_identifier FROM pg_control_system()")
         .await?;
     let recorded = record.system_id.replace(system_id.clone());
-    if recorded.is_some_and(|id| id != system_id) && !cluster::has_moved_to(host, record, &system_id).await? {
-        return Err(conflict(
-            format!(
-                "{} now holds another cluster than the one that was set up",
-                server.data_dir.display()
-            ),
-            "run this command with --undo, and then with a new --name",
-        ));
+    if recorded.is_none_or(|id| id == system_id) || cluster::has_moved_to(host, record, &system_id).await? {
+        return Ok(false);
     }
-    Ok(())
+    // `pg_upgrade` and `pg_dumpall` carry the agent's role over, with its marker.
+    let names = logins(host, record);
+    let roles = Roles::query(admin, &names).await?;
+    let is_upgraded = (names.iter()).any(|name| roles.get(name).marker.as_ref() == Some(&record.marker));
+    let next = match &record.shared_source {
+        Some(source) => format!(
+            "after a major upgrade, have an administrator run `holdfastctl journal reset {source}`, and repeat this command"
+        ),
+        None if is_upgraded => return Ok(true),
+        None => format!(
+            "run this command with --undo, and then with --name {} if this cluster replaces the other, or else with a new name",
+            record.name
+        ),
+    };
+    let dir = server.data_dir.display();
+    Err(conflict(
+        format!("{dir} now holds another cluster than the one that was set up"),
+        next,
+    ))
 }
 
 /// Makes the record's name stand for the source that the server continues or shares, if there is one.
@@ -317,7 +347,7 @@ fn add_server_notes(
     }
     // Version 15 renamed the backup functions.
     if server.version < 15 {
-        plan.note("Run this command with --undo before pg_upgrade, which fails on the role's privileges.");
+        plan.note("Run this command with --undo before pg_upgrade, which fails on the role's privileges. Afterwards, --name continues the source.");
     }
 }
 
@@ -406,6 +436,19 @@ fn find_record(
         let is_requested = is_selected && host.named_record(KIND) == Some(*record);
         record.kind == KIND
             && location::server_of(host, record, running, is_requested.then_some(server)) == Some(server)
+    });
+    // A major upgrade moves the data to another cluster, which usually takes over the port.
+    let own = own.or_else(|| {
+        host.records.iter().find(|record| {
+            let has_same_place = record.paths.contains(&server.data_dir) || record.port == Some(server.port);
+            let is_meant = (host.options.name.as_ref()).map_or(has_same_place, |name| *name == record.name);
+            let is_local = record.kind == KIND && record.remote.is_none() && record.system_id.is_some();
+            is_local
+                && is_meant
+                && !running
+                    .iter()
+                    .any(|other| location::holds(record, &other.data_dir))
+        })
     });
     selector::record(host, KIND, &server.port.to_string(), |record| {
         own.map_or_else(|| record.paths.contains(&server.data_dir), |own| own == record)

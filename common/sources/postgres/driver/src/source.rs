@@ -23,6 +23,7 @@ mod session;
 mod socket;
 mod stale_standby;
 mod stream;
+pub(crate) mod unlogged;
 pub mod wal;
 
 pub(crate) use backup::{BackupContext, standby::NOT_RECEIVING};

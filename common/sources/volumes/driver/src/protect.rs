@@ -178,8 +178,8 @@ async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<'a>> {
     } else if config.suspends() && !config.pause_on_change {
         plan.note("Backups on change would suspend the containers up to once a minute. Protect volumes with uploads separately, with --on-change and without --quiesce.");
     }
-    for (why, fix) in &survey.warnings {
-        plan.note(format!("Warning: {why}; {fix}."));
+    for gap in &survey.gaps {
+        plan.note(format!("Warning: {}; {}.", gap.why, gap.fix));
     }
     for note in &survey.notes {
         plan.note(format!("The {note}."));

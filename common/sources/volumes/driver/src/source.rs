@@ -32,12 +32,13 @@ use holdfast_engine::{
         writer::{Pass, SnapshotWriter},
     },
 };
-use holdfast_proto::v1::{CheckFinding, FilesSpec, registration_service_client::RegistrationServiceClient};
+use holdfast_job::gap::{Cause, Gap};
+use holdfast_proto::v1::{CheckFinding, FilesSpec};
 use holdfast_restore::shown;
 use holdfast_volumes_spec::Settings;
 use pending::Pending;
 use std::sync::Arc;
-use survey::Survey;
+use survey::{Survey, SurveyGap};
 use suspension::Suspension;
 
 pub(super) struct Volumes(pub Settings);
@@ -102,7 +103,7 @@ impl SourceKind for Volumes {
                 "change agent.toml and reload the agent, or remove `on_change` from the source".into(),
             );
         }
-        for (why, fix) in survey.warnings.into_iter().take(LISTED_PROBLEMS_MAX) {
+        for SurveyGap { why, fix, .. } in survey.gaps.into_iter().take(LISTED_PROBLEMS_MAX) {
             add("volumes", why, fix);
         }
         let untried = match backup.config.suspends() {
@@ -143,9 +144,9 @@ impl Capture for Backup {
         }
         survey.record_users(context.state.dir()).await;
         let manifest = manifest(&survey.volumes, &self.config)?;
-        let (mut outcome, mut warnings) = match pending {
+        let mut outcome = match pending {
             Some(pending) => self.read_suspended(writer, &survey, &selection, pending).await?,
-            None => (files::read_trees(writer, &selection).await?, Vec::new()),
+            None => files::read_trees(writer, &selection).await?,
         };
         let producer: StreamProducer = Box::new(move |streams| streams.stream(MANIFEST_PATH, &manifest[..]));
         let no_files = Arc::new(Selection::of_roots(Vec::new(), &[]));
@@ -156,7 +157,10 @@ impl Capture for Backup {
                 .trees,
         );
 
-        warnings.extend(survey.warnings.iter().map(|(why, fix)| format!("{why}; {fix}")));
+        outcome
+            .gaps
+            .splice(..0, survey.gaps.iter().map(SurveyGap::to_gap));
+        let mut warnings = Vec::new();
         for previous in writer.parent_trees() {
             let name = previous.path.strip_prefix(tree_path("").as_bytes()).map(shown);
             let Some(name) = name.filter(|_| outcome.trees.iter().all(|tree| tree.path != previous.path))
@@ -197,15 +201,9 @@ impl Backup {
     async fn open(&self, context: &JobContext) -> Result<(Survey, Arc<Selection>)> {
         let state_dir = context.state.dir();
         let mut survey = Survey::take(&self.engine, &self.config, state_dir).await?;
-        let sources = async {
-            let client = RegistrationServiceClient::new(context.connect_data().await?.swap_remove(0));
-            let agent = context.state.membership.name.clone();
-            let sources =
-                HostSources::request(&client, Arc::clone(&context.config), agent, context.setups).await?;
-            context.outage.record(false);
-            Ok(sources)
-        };
-        survey.check_mounts(&self.config, sources).await?;
+        survey
+            .check_mounts(&self.config, HostSources::of_job(context))
+            .await?;
         let spec = FilesSpec {
             roots: survey
                 .dirs
@@ -229,14 +227,14 @@ impl Backup {
         Ok((survey, Arc::new(selection)))
     }
 
-    /// Reads the volumes while their containers are suspended, and resumes them in every case. Also returns warnings.
+    /// Reads the volumes while their containers are suspended, and resumes them in every case.
     async fn read_suspended(
         &self,
         writer: &SnapshotWriter<'_>,
         survey: &Survey,
         selection: &Arc<Selection>,
         mut pending: Pending,
-    ) -> Result<(Outcome, Vec<String>)> {
+    ) -> Result<Outcome> {
         let context = writer.context;
         let suspension =
             Suspension::plan(&self.engine, &self.config, &survey.volumes, &survey.containers).await?;
@@ -251,12 +249,13 @@ impl Backup {
         };
         let result = suspended::read(context, self.config.backup_timeout(), suspend, read).await;
         let moved = suspension.find_moved().await;
-        let (mut outcome, warnings) = result.map_err(|error| suspended::with_disruptions(error, &moved))?;
+        let (mut outcome, writers) = result.map_err(|error| suspended::with_disruptions(error, &moved))?;
         outcome.disruptions.extend(moved);
-        Ok((outcome, warnings))
+        (outcome.gaps).extend(writers.into_iter().map(|text| Gap::new(Cause::Torn, "", text)));
+        Ok(outcome)
     }
 
-    /// Returns a warning for each container that was started or resumed while the volumes were read.
+    /// Describes each container that was started or resumed while the volumes were read.
     async fn find_writers(&self, volumes: &[Volume]) -> Vec<String> {
         if self.config.quiesce.is_none() {
             return Vec::new();

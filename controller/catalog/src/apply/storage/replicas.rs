@@ -136,7 +136,7 @@ pub(crate) fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId
 fn starts_scrub(previous: &str, new: &str) -> bool {
     let parse = serde_json::from_str::<holdfast_policy::StoreDocument>;
     parse(new).is_ok_and(|new| new.has_scrub_schedule())
-        && parse(previous).is_ok_and(|old| !old.is_scrubbed())
+        && parse(previous).is_ok_and(|old| !(old.has_chosen_scrub() && old.is_scrubbed()))
 }
 
 /// Deletes a store's credentials. Below level 4, there are none, so all versions get the same result.

@@ -272,7 +272,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
         job_state::SUCCEEDED => match job
             .findings
             .iter()
-            .find(|finding| matches!(finding.code(), Code::Warning | Code::Disruption))
+            .find(|finding| matches!(finding.code(), Code::Warning | Code::Disruption | Code::Gap))
         {
             Some(warning) if job.kind == "backup" => {
                 let separator = if warning.fix.is_empty() { "" } else { "; " };

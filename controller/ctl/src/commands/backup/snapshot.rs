@@ -1,11 +1,11 @@
 //! The commands `snapshot delete`, `undelete`, `hold` and `release`.
 
 use crate::{
-    address::{At, lacks_zone, parse_at},
     cluster::{Cluster, Control, bytes_of, request_id},
     output::{Format, report_as, short_time, time},
     selector::resolve_id,
 };
+use holdfast_client::time;
 use holdfast_core::{
     Result, SnapshotId,
     fault::{invalid, not_found},
@@ -74,12 +74,11 @@ pub(crate) fn parse_hold_expiry(text: &str) -> Result<u64> {
 
 /// Parses the value of a time option into Unix milliseconds.
 pub(crate) fn parse_time_option(option: &str, text: &str) -> Result<u64> {
-    match parse_at(text) {
-        Ok(At::Time(millis)) => Ok(millis),
-        Err(fault) if lacks_zone(text) => Err(fault),
-        _ => Err(invalid(format!("{option} {text:?} is not a valid time"))
-            .with_hint("use a time such as 2027-03-31T00:00:00Z or 2027-03-31T00:00:00+02:00")),
-    }
+    let millis = time::parse(text)?.and_then(|time| u64::try_from(time.as_millisecond()).ok());
+    millis.ok_or_else(|| {
+        invalid(format!("{option} {text:?} is not a valid time"))
+            .with_hint("use a time such as 2027-03-31T00:00:00Z, \"2027-03-31 14:00 CET\" or \"1 hour ago\"")
+    })
 }
 
 /// The result of placing or releasing a hold.

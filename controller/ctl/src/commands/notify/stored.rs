@@ -23,13 +23,16 @@ pub(crate) struct ChannelRow {
     defined_in: &'static str,
     /// Why the channel is not used.
     error: Option<String>,
+    /// Why the last delivery failed.
+    delivery_error: Option<String>,
 }
 
 columns! {
     row: ChannelRow, list = "ChannelList", name = row.name;
-    let destination = match &row.error {
-        Some(error) => format!("{} (not used: {error})", row.destination),
-        None => row.destination.clone(),
+    let destination = match (&row.error, &row.delivery_error) {
+        (Some(error), _) => format!("{} (not used: {error})", row.destination),
+        (None, Some(error)) => format!("{} (failing: {error})", row.destination),
+        (None, None) => row.destination.clone(),
     };
 
     "NAME" => row.name,
@@ -131,6 +134,9 @@ pub(crate) async fn rows(cluster: &Cluster) -> Result<Vec<ChannelRow>> {
         .call(Control::list_channels, &v1::ListChannelsRequest {})
         .await?;
     let rows = response.channels.into_iter().map(|channel| ChannelRow {
+        delivery_error: Some(channel.delivery_error)
+            .filter(|error| !error.is_empty())
+            .map(|error| holdfast_core::escape(&error)),
         name: channel.name,
         destination: channel.description,
         defined_in: if channel.is_stored {

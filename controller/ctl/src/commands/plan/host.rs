@@ -298,7 +298,7 @@ async fn finish(cluster: &Cluster, args: &RecoverHostArgs, id: &str) -> Result<(
             format!("{}/{source}", args.host)
         });
         message!(
-            "Warning: {source} was omitted, and is not backed up here; protect it again, or run: holdfastctl policy set none --source {source}"
+            "Warning: {source} was omitted, and is not backed up here; protect it again, or run: holdfastctl backup pause {source}"
         );
     }
     if let Some(step) = report

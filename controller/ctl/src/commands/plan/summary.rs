@@ -8,6 +8,7 @@ use crate::{
     recovery::{RunReport, duration},
 };
 use holdfast_core::{ErrorKind, Fault, Result, count_of, escape, fault::findings};
+use holdfast_job::stored;
 use holdfast_recovery::{Finding, Phase, RunKind, RunState, StepState};
 use std::collections::BTreeSet;
 
@@ -38,6 +39,17 @@ pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
 /// with 1.
 pub(super) fn outcome(report: &RunReport) -> Result<()> {
     let RunReport { id, plan, reason, .. } = report;
+    let incomplete = (report.findings.iter()).find(|finding| stored::is_incomplete(&finding.problem));
+    if let (RunState::Succeeded, Some(finding)) = (report.state, incomplete) {
+        let problem = escape(&finding.problem);
+        return Err(match report.is_executed() {
+            true => Fault::new(
+                ErrorKind::Partial,
+                format!("plan {plan} has run, with an {problem}"),
+            ),
+            false => findings(format!("plan {plan} can run, but with an {problem}")),
+        });
+    }
     match report.state {
         RunState::Succeeded if report.rto_met == Some(false) || report.rpo_met == Some(false) => {
             Err(findings(format!("plan {plan} succeeded, but missed a target")))

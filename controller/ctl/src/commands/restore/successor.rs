@@ -5,7 +5,11 @@ use crate::{
     cli::RestoreArgs,
     cluster::{Cluster, Control},
 };
-use holdfast_core::{ErrorKind, Name, Result, UnixMillis, escape, fault::invalid, message};
+use holdfast_core::{
+    ErrorKind, Name, Result, UnixMillis, escape,
+    fault::{conflict, invalid},
+    message,
+};
 use holdfast_proto::v1;
 
 /// Warns if another source has newer backups of the requested data.
@@ -24,6 +28,28 @@ pub(super) async fn warn(cluster: &Cluster, address: &Address, args: &RestoreArg
         );
     }
     Ok(())
+}
+
+/// Refuses to restore the latest state of a source that has ended, because that state is not current.
+pub(super) async fn refuse_ended(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
+    let target = &args.target;
+    let names_time = target.at.as_deref().is_some_and(|text| text != "latest");
+    let names_position = target.xid.is_some() || target.lsn.is_some() || target.name.is_some();
+    if address.at != At::Latest || names_time || names_position || args.before.is_some() {
+        return Ok(());
+    }
+    let source = &address.source;
+    let ended = ask(cluster, source.to_string(), String::new(), None).await?.ended;
+    if ended.is_empty() {
+        return Ok(());
+    }
+    let text = format!(
+        "{source} has ended, because {}; nothing was restored",
+        escape(&ended)
+    );
+    Err(conflict(text).with_hint(format!(
+        "restore the source that has the current data, or name a time or a snapshot: holdfastctl get snapshots {source}"
+    )))
 }
 
 /// Returns the group that has the backups of `name` for the time `at`.
@@ -52,17 +78,24 @@ pub(super) async fn find(
     group: String,
     at: Option<UnixMillis>,
 ) -> Result<Option<String>> {
-    let at = at.map_or(0, |at| at.max(1));
-    let request = v1::FindSuccessorRequest { source, group, at };
-    let response = match cluster.call(Control::find_successor, &request).await {
-        // The restore itself reports a source that it cannot read.
-        Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => {
-            return Ok(None);
-        }
-        response => response?,
-    };
+    let response = ask(cluster, source, group, at).await?;
     for note in &response.notes {
         message!("warning: {}", escape(note));
     }
     Ok(Some(response.successor).filter(|name| !name.is_empty()))
+}
+
+async fn ask(
+    cluster: &Cluster,
+    source: String,
+    group: String,
+    at: Option<UnixMillis>,
+) -> Result<v1::FindSuccessorResponse> {
+    let at = at.map_or(0, |at| at.max(1));
+    let request = v1::FindSuccessorRequest { source, group, at };
+    match cluster.call(Control::find_successor, &request).await {
+        // The restore itself reports a source that it cannot read.
+        Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => Ok(Default::default()),
+        response => response,
+    }
 }

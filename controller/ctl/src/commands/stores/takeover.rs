@@ -49,6 +49,8 @@ struct Report<'a> {
     differences: &'a [String],
     /// Agents whose hosts must join the cluster again.
     agents_to_join: &'a [String],
+    /// Agents without sources. They are not imported, so their hosts join as new ones.
+    idle_agents: &'a [String],
     /// Sources whose documents are missing from the store.
     sources_to_apply: &'a [String],
     /// Imported secondary stores, which the operator may have to claim.
@@ -118,6 +120,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         } else {
             &imported.agents
         },
+        idle_agents: &imported.idle_agents,
         sources_to_apply: &imported.bare_sources,
         stores: &imported.stores,
         settings_to_enter: &imported.settings_to_enter,
@@ -422,6 +425,12 @@ impl Report<'_> {
         for agent in self.agents_to_join {
             text.push_str(&format!(
                 "  holdfastctl token create {agent} --replace --out {agent}.token\n"
+            ));
+        }
+        if !self.idle_agents.is_empty() {
+            text.push_str(&format!(
+                "These hosts have no sources, and must join as new ones, with the vaults that they had: {}\n",
+                escape(&self.idle_agents.join(", "))
             ));
         }
         if !self.agents_to_join.is_empty() && std::env::var_os(holdfast_restore::CONTAINER_VARIABLE).is_some()

@@ -92,9 +92,13 @@ impl Timeline {
             from,
             to,
         };
-        // WAL replay covers the period from the newest complete snapshot to `until`.
-        let newest_complete = snapshots.iter().find(|snapshot| !snapshot.partial);
-        let replay_period = match (newest_complete, until) {
+        // WAL replay covers the period up to `until` from every complete snapshot after which no segment is missing.
+        let unbroken_from = archive.wal.iter().flatten().map(|(from, _)| *from).max();
+        let mut complete = snapshots.iter().filter(|snapshot| !snapshot.partial);
+        let newest = complete.next();
+        let oldest =
+            complete.rfind(|snapshot| unbroken_from.is_some_and(|from| from <= snapshot.finished_millis));
+        let replay_period = match (oldest.or(newest), until) {
             (Some(base), Some(until)) if archive.wal.is_some() && base.finished_millis <= until => {
                 Some((base.finished_millis, until))
             }

@@ -1,6 +1,7 @@
 //! The time zone in which a browser's pages show times and read entered ones.
 
 use crate::address::parse_time;
+use holdfast_client::time;
 use holdfast_core::{Result, UnixMillis, fault::invalid, timestamp};
 use jiff::{civil::DateTime, tz::TimeZone};
 
@@ -49,6 +50,9 @@ pub(in crate::console) fn from_local(local: u64) -> UnixMillis {
 /// Adds the offset of `zone` to an entered time that has none. The time may end with the zone's abbreviation, as pages
 /// show it. Any other text is returned unchanged, for the command to accept or refuse.
 pub(in crate::console) fn with_offset(text: &str, zone: &str) -> Result<String> {
+    if let Some(zone) = parse(zone).filter(|_| time::is_relative(text)) {
+        return Ok(time::parse_in(text, zone)?.map_or_else(|| text.into(), |time| time.to_string()));
+    }
     let (Some(zone), None) = (parse(zone), parse_time(text)) else {
         return Ok(text.to_owned());
     };

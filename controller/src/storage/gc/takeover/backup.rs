@@ -173,6 +173,12 @@ impl Merge<'_> {
         self.announce(&backup, &backup.reductions(&protection)).await?;
         self.import_policies(&backup).await?;
         self.import_recovery_plans(&backup).await?;
+        for agent in &backup.copy.agents {
+            let has_sources = backup.sources.keys().any(|source| source.agent == agent.name);
+            if !has_sources && self.gc.catalog.view().agent(&agent.name)?.is_none() {
+                self.report.idle_agents.push(agent.name.to_string());
+            }
+        }
         let accepted = self.import_sources(&backup, histories).await?;
         let accepted = histories.iter().filter(|(source, _)| accepted.contains(source));
         self.import_roots(&backup, accepted.collect()).await?;

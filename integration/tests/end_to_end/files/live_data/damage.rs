@@ -105,7 +105,7 @@ fn an_inconsistent_copy_is_named_without_a_controller() {
     let advice = format!("app.db (last intact copy: {SOURCE}@{})", ids[1]);
     assert_reports(
         ctl(&cluster, &format!("restore {SOURCE} --to online")),
-        0,
+        PARTIAL,
         &advice,
     );
     let recover = format!(
@@ -115,7 +115,7 @@ fn an_inconsistent_copy_is_named_without_a_controller() {
     );
     wait::until("the catalog backup", || {
         ctl(&cluster, &recover)
-            .ok()
+            .expect_code(PARTIAL)
             .stderr
             .contains(&advice)
             .then_some(())
@@ -135,7 +135,7 @@ fn a_database_without_its_header_fails_the_test() {
     fs::write(root.join("encrypted.db"), encrypted).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let finding = format!(
-        "1 SQLite database failed `integrity_check`: {}",
+        "{}: this SQLite database failed `integrity_check`",
         database.display()
     );
     assert_reports(

@@ -16,7 +16,7 @@ fn an_increment_needs_a_new_restartpoint() {
     standby.start();
     let allowed = format!("{:?}", primary.data());
     let section = format!(
-        "\n[postgres.standby]\nconnection = \"{}\"\nuser = \"{}\"\n",
+        "\n[postgres.standby]\nconnection = \"{}\"\nuser = \"{}\"\nomit_unlogged = true\n",
         standby.connection(),
         rustix::fs::stat(standby.data()).unwrap().st_uid
     );

@@ -291,7 +291,7 @@ async fn retire<'a>(
     for source in retired {
         let (name, full_name) = (source.name.clone(), host.registrar.source(&source.name));
         if host.registrar.withdraw(&name, true).await? {
-            plan.note(format!("{full_name} is no longer needed. Its backups remain restorable, and it is reported as at risk until an administrator runs: holdfastctl policy set none --source {full_name}"));
+            plan.note(format!("{full_name} is no longer needed. Its backups remain restorable, and it is reported as at risk until an administrator runs: holdfastctl backup pause {full_name}"));
         }
         plan.step(format!("Withdraw {full_name}"), async move {
             host.registrar.withdraw(&name, false).await.map(drop)

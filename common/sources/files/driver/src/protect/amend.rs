@@ -17,7 +17,7 @@ pub(super) fn plan<'a>(host: &'a Host, args: &FilesArgs) -> Result<Plan<'a>> {
     let mut record = existing_record(host)?;
     let source = host.registrar.source(&record.name);
     let mut plan = Plan::new(format!("Change the set-up of {source}:"));
-    let added = paths::normalized(&args.paths);
+    let added = paths::as_typed(&args.paths);
     if args.add {
         if added.is_empty() && args.exclude.is_empty() {
             return Err(fault::invalid("--add needs a path or --exclude"));

@@ -4,7 +4,7 @@
 use holdfast_core::Result;
 use holdfast_engine::setup::protect::{
     host::{Host, real_path},
-    invalid,
+    invalid, paths,
     plan::{Plan, ask, print},
     record::Record,
 };
@@ -20,9 +20,8 @@ pub(super) fn choose(
     let (options, allowed) = (&host.options, &host.config.restore_targets);
     let is_allowed = |path: &PathBuf| allowed.iter().any(|target| path.starts_with(target));
     // A path that no longer exists may be a directory that is to be restored.
-    let (files, dirs): (Vec<PathBuf>, Vec<PathBuf>) = (record.paths.iter())
+    let (files, dirs): (Vec<PathBuf>, Vec<PathBuf>) = (paths::normalized(&record.paths).into_iter())
         .filter(|path| !is_allowed(path))
-        .cloned()
         .partition(|path| path.exists() && !path.is_dir());
     if is_requested && !files.is_empty() {
         let text = format!(

@@ -20,9 +20,9 @@ pub(super) async fn arguments(host: &Host, given: &FilesArgs) -> Result<FilesArg
     let spec = found.and_then(|(_, served)| served.files);
     let spec = spec.filter(|spec| !spec.roots.is_empty()).ok_or_else(no_paths)?;
 
-    let paths = paths::normalized(&Vec::from_iter(spec.roots.iter().map(PathBuf::from)));
+    let paths = paths::as_typed(&Vec::from_iter(spec.roots.iter().map(PathBuf::from)));
     let on_change = given.on_change || !spec.on_change.is_empty();
-    if (host.records.iter()).any(|record| record.name == *name && record.paths == paths) {
+    if (host.records.iter()).any(|record| record.name == *name && paths::are_same(&record.paths, &paths)) {
         return Ok(FilesArgs {
             paths,
             exclude: spec.exclude,

@@ -9,13 +9,12 @@ use holdfast_engine::{
     setup::{coverage::HostSources, discovery::resolved},
 };
 use holdfast_job::stored::LINK_TARGET;
-use holdfast_proto::v1::{Problem, registration_service_client::RegistrationServiceClient};
+use holdfast_proto::v1::Problem;
 use holdfast_restore::shown;
 use std::{
     collections::BTreeMap,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 /// Maximum number of reported targets.
@@ -50,10 +49,7 @@ pub(super) async fn uncovered(context: &JobContext, selection: &Selection) -> Ve
 }
 
 async fn find(context: &JobContext, links: Vec<PathBuf>) -> Result<Targets> {
-    let client = RegistrationServiceClient::new(context.connect_data().await?.swap_remove(0));
-    let agent = context.state.membership.name.clone();
-    let host = HostSources::request(&client, Arc::clone(&context.config), agent, context.setups).await?;
-    context.outage.record(false);
+    let host = HostSources::of_job(context).await?;
     blocking(move || {
         let first = links[0].display().to_string();
         // A target can be on an unresponsive file system.

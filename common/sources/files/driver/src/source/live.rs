@@ -1,18 +1,21 @@
-//! Reads from file system snapshots, and describes the data that applications were using during a backup.
+//! Reads from file system snapshots, and finds the gaps that running servers and skipped mounts leave.
 
-use holdfast_core::{Result, count_of};
+use holdfast_core::{Result, shell};
 use holdfast_engine::{
     blocking::blocking,
-    detect::{Database, find_database},
+    detect::{self, Database, find_database},
     engine::Outcome,
-    selection::Selection,
+    selection::{Selection, is_system_path},
+    setup::coverage::HostSources,
     sources::{hooks::section_of, writer::SnapshotWriter},
 };
-use holdfast_restore::shown;
-use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
-
-/// Maximum number of bytes of a path in a note or warning.
-const PATH_LEN_MAX: usize = 200;
+use holdfast_job::gap::{Cause, Gap};
+use std::{
+    ffi::OsString,
+    os::unix::ffi::OsStringExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// Returns the selection to read: that in the source's file system snapshots, if its hooks create any.
 pub(super) async fn redirected(
@@ -29,51 +32,79 @@ pub(super) async fn redirected(
     }
 }
 
-/// Returns a warning that names the data directories that were read while their servers were running. A pre-hook is
-/// assumed to have made the files consistent.
-pub(super) async fn server_warning(writer: &SnapshotWriter<'_>, outcome: &Outcome) -> Result<Option<String>> {
+/// Adds a gap for each data directory that was read while its server was running, unless that server has its own source.
+/// A pre-hook is assumed to have made the files consistent, if none changed while it was read.
+pub(super) async fn add_server_gaps(writer: &SnapshotWriter<'_>, outcome: &mut Outcome) -> Result<()> {
     let context = writer.context;
-    if section_of(&context.config, &context.state, writer.source).is_some_and(|hooks| hooks.pre.is_some()) {
-        return Ok(None);
+    let hooks = section_of(&context.config, &context.state, writer.source);
+    let busy = paths(std::mem::take(&mut outcome.busy_server_dirs));
+    let dirs = match hooks.is_some_and(|hooks| hooks.pre.is_some()) {
+        true => busy.clone(),
+        false => paths(outcome.server_dirs.clone()),
+    };
+    if dirs.is_empty() {
+        return Ok(());
     }
-    let dirs = outcome.server_dirs.clone();
-    let describe = |dir: &Vec<u8>| {
-        let path = Path::new(OsStr::from_bytes(dir));
-        let (database, _) = find_database(path).filter(|(_, found)| found == path)?;
-        let better_source = match database {
-            Database::Postgres => "`holdfast-agent protect postgres`",
-            other => other.better_source(),
-        };
-        let (dir, product) = (shorten(dir), database.product());
-        Some(format!(
-            "{dir} is the data directory of a running {product} server (use {better_source})"
+    let host = HostSources::of_job(context).await?;
+    let gaps = blocking(move || {
+        let protected = host.protected_servers();
+        let is_protected = |dir: &Path| dir.canonicalize().is_ok_and(|real| protected.contains(&real));
+        let unprotected = dirs.iter().filter(|dir| !is_protected(dir));
+        Ok(Vec::from_iter(
+            unprotected.filter_map(|dir| server_gap(dir, busy.contains(dir))),
         ))
-    };
-    let servers: Vec<String> = blocking(move || Ok(dirs.iter().filter_map(describe).collect())).await?;
-    Ok((!servers.is_empty()).then(|| {
-        format!(
-            "{}; such a copy may be unusable, so exclude it or read from a file system snapshot",
-            servers.join(", and ")
-        )
-    }))
+    });
+    outcome.gaps.extend(gaps.await?);
+    Ok(())
 }
 
-/// Returns a note that names the first of the `count` files that changed while they were read.
-pub fn changed_files_note(outcome: &Outcome, count: u64) -> Option<String> {
-    let paths: Vec<String> = outcome.changed.iter().map(|path| shorten(path)).collect();
-    let more = match count.saturating_sub(paths.len() as u64) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
+fn server_gap(dir: &Path, is_busy: bool) -> Option<Gap> {
+    let database = find_database(dir).filter(|(_, found)| found == dir);
+    let (product, better_source) = match database {
+        Some((database @ Database::Postgres, _)) => (database.product(), "`holdfast-agent protect postgres`"),
+        Some((other, _)) => (other.product(), other.better_source()),
+        None if is_busy => ("database", "a source that dumps it"),
+        None => return None,
     };
-    (!paths.is_empty()).then(|| {
-        format!(
-            "{} changed while being read, and may be inconsistent: {}{more}",
-            count_of(count, "file"),
-            paths.join(", ")
-        )
-    })
+    let dir = dir.to_string_lossy();
+    let text = format!(
+        "{dir} is the data directory of a running {product} server, so its copy may be unusable; use {better_source}, \
+         exclude it, or read from a file system snapshot"
+    );
+    Some(Gap::new(Cause::RunningServer, dir, text))
 }
 
-fn shorten(path: &[u8]) -> String {
-    shown(&path[..path.len().min(PATH_LEN_MAX)])
+/// Adds a gap for each skipped mount that may hold data, unless another source covers it.
+pub(super) async fn add_mount_gaps(writer: &SnapshotWriter<'_>, outcome: &mut Outcome) -> Result<()> {
+    let mut points = paths(std::mem::take(&mut outcome.remote_mounts));
+    points.retain(|point| !is_system_path(point));
+    if points.is_empty() {
+        return Ok(());
+    }
+    let host = HostSources::of_job(writer.context).await?;
+    let uncovered = blocking(move || {
+        let (roots, mounts) = (host.roots(&mut Vec::new()), detect::mounts_of("self"));
+        points.retain(|point| {
+            !roots
+                .iter()
+                .any(|root| root.includes(point, &mounts) && (root.stores)(point))
+        });
+        Ok(points)
+    });
+    for point in uncovered.await? {
+        let point = point.to_string_lossy();
+        let text = format!(
+            "{point} is a network or FUSE file system that no source covers; exclude it, set `cross_mounts: true`, or run \
+             `holdfast-agent protect files {}`",
+            shell::word(&point)
+        );
+        outcome.gaps.push(Gap::new(Cause::Uncovered, point, text));
+    }
+    Ok(())
+}
+
+fn paths(all: Vec<Vec<u8>>) -> Vec<PathBuf> {
+    all.into_iter()
+        .map(|path| OsString::from_vec(path).into())
+        .collect()
 }

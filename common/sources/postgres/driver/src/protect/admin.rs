@@ -83,6 +83,11 @@ impl Admin {
         }
     }
 
+    /// Opens another session with the same login.
+    pub async fn in_database(&self, server: &PostgresServer, database: &str) -> Result<Self> {
+        Self::open(server, &self.login, database).await
+    }
+
     /// Connects as the server's account, which peer authentication accepts.
     async fn open(server: &PostgresServer, login: &AdminLogin, database: &str) -> Result<Self> {
         let mut settings = Config::new();

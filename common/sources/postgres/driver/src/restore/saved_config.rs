@@ -65,6 +65,12 @@ pub struct SavedConfig {
 }
 
 impl SavedConfig {
+    /// Whether a snapshot has the complete configuration of a cluster that was in `dir`.
+    pub fn is_complete_for(opener: &mut BlobOpener, snapshot: &Snapshot, dir: &Path) -> Result<bool> {
+        let saved = Self::read(opener, snapshot)?;
+        Ok(saved.is_some_and(|saved| saved.paths.data_directory == dir && saved.unread.is_empty()))
+    }
+
     /// Reads the configuration files that are regular files and that the cluster's owner may read. Returns `None` if
     /// the data directory contains all that a restored copy needs. Blocking.
     pub fn collect(paths: ConfigPaths, owner: RunAs) -> Option<Self> {

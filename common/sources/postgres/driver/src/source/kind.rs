@@ -62,7 +62,9 @@ impl SourceKind for Postgres {
             json => parse(json)?,
         };
         let hosts = hosts_of(context, source, &self.0)?;
-        let request = backup_request(context, source, &self.0, hosts.primary().await?)?;
+        let host = hosts.primary().await?;
+        let request = backup_request(context, source, &self.0, host)?;
+        let omits_unlogged = host.section.omit_unlogged;
         let server = backup::identify_server(&request)
             .await
             .map_err(|error| explain_outage(context, source, error))?;
@@ -83,6 +85,7 @@ impl SourceKind for Postgres {
             request,
             server,
             resources: None,
+            omits_unlogged,
             is_streamed_member: !self.0.members.is_empty() && !self.0.streaming.is_empty(),
         }))
     }
@@ -201,6 +204,8 @@ struct PostgresCapture {
     warnings: Vec<String>,
     options: Options,
     is_streamed_member: bool,
+    /// Whether the administrator has accepted that unlogged tables are restored empty.
+    omits_unlogged: bool,
 }
 
 #[async_trait]
@@ -248,6 +253,9 @@ impl Capture for PostgresCapture {
         self.warnings = Vec::from_iter(missed_page.map(|page| missed_page_warning(writer.source, page)));
         self.read_notes
             .extend(decision.and_then(|decision| decision.note));
+        if !self.omits_unlogged {
+            outcome.gaps.extend(super::unlogged::gaps(&self.request).await);
+        }
         outcome.measures.items = rows.map(|rows| rows.live);
         // A crash or a failover resets the statistics, and a table that was never analysed then appears to be empty. A
         // drop in the row count may therefore be such a reset, unless the statistics also show many deleted rows.

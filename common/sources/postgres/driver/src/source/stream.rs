@@ -433,7 +433,8 @@ impl FollowerRun<'_> {
     ) -> Result<(StreamWriter, Option<Resume>)> {
         let timeline = u64::from(identity.timeline.get());
         let journal_timeline = self.context.journal_end().await?.map(|end| end.stream.0);
-        if journal_timeline > Some(timeline) {
+        // The timelines of an upgraded cluster start again at 1. The controllers refuse it below, with the right advice.
+        if journal_timeline > Some(timeline) && !self.context.has_other_cluster(identity.system_id.0).await? {
             self.follower.saved_state.lock().is_refused = true;
             self.slot().release().await?;
             return Err(superseded(&self.context.source, identity.timeline));

@@ -8,13 +8,14 @@ use super::{
     suspension::Suspension,
     usage,
 };
-use crate::config::VolumesConfig;
-use holdfast_core::{ErrorKind, Result, count_of};
+use crate::{config::VolumesConfig, restore::tree_path};
+use holdfast_core::{ErrorKind, Result};
 use holdfast_engine::{
     blocking::blocking,
     detect::{Database, find_database},
     setup::coverage::HostSources,
 };
+use holdfast_job::gap::{Cause, Gap};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -27,10 +28,24 @@ pub struct Survey {
     pub dirs: Vec<PathBuf>,
     pub containers: Vec<Container>,
     pub notes: Vec<String>,
-    /// Why the backup would be inconsistent or incomplete, each with its remedy.
-    pub warnings: Vec<(String, String)>,
+    pub gaps: Vec<SurveyGap>,
     /// The mounts that [`Self::check_mounts`] has yet to judge.
     other_mounts: Vec<OtherMount>,
+}
+
+/// Why the backup would be inconsistent or incomplete.
+pub struct SurveyGap {
+    cause: Cause,
+    /// The path in the snapshot or on the host; empty if any volume may be affected.
+    item: String,
+    pub why: String,
+    pub fix: String,
+}
+
+impl SurveyGap {
+    pub fn to_gap(&self) -> Gap {
+        Gap::new(self.cause, &self.item, format!("{}; {}", self.why, self.fix))
+    }
 }
 
 impl Survey {
@@ -47,17 +62,19 @@ impl Survey {
             other_mounts: mounts::others(config, &all, &containers),
             containers,
             notes: Vec::new(),
-            warnings: Vec::new(),
+            gaps: Vec::new(),
         };
         // A `pre` command may write the only files.
         if config.exec.iter().all(|exec| exec.pre.is_none()) {
             survey.check_not_empty().await?;
         }
         if is_incomplete && !(config.labels.is_empty() && config.projects.is_empty()) {
-            let why = "the container engine could not list all volumes, so some may be missing";
-            survey
-                .warnings
-                .push((why.into(), "repair or remove its volume plugins".into()));
+            survey.gaps.push(SurveyGap {
+                cause: Cause::Uncovered,
+                item: String::new(),
+                why: "the container engine could not list all volumes, so some may be missing".into(),
+                fix: "repair or remove its volume plugins".into(),
+            });
         }
         for (index, database) in databases.into_iter().enumerate() {
             if let Some(database) = database {
@@ -67,7 +84,7 @@ impl Survey {
         Ok(survey)
     }
 
-    /// Adds a warning for each mount of the containers that no source covers. `sources` is awaited only if needed.
+    /// Adds a gap for each mount of the containers that no source covers. `sources` is awaited only if needed.
     pub async fn check_mounts(
         &mut self,
         config: &VolumesConfig,
@@ -79,18 +96,15 @@ impl Survey {
         }
         let sources = sources.await?;
         let covers = blocking(move || Ok(mounts::covers(&sources, &socket, others))).await?;
-        let uncovered = covers.iter().filter(|(_, cover)| cover.sources.is_empty());
-        let mut warnings: Vec<_> = uncovered.map(|(mount, cover)| mount.warning(cover)).collect();
-        // `status` shows only the first warning.
-        if let [(first, _), rest @ ..] = &mut warnings[..]
-            && !rest.is_empty()
-        {
-            *first += &format!(
-                " (and {} without a backup)",
-                count_of(rest.len() as u64, "other mount")
-            );
+        for (mount, cover) in covers.iter().filter(|(_, cover)| cover.sources.is_empty()) {
+            let (why, fix) = mount.warning(cover);
+            self.gaps.push(SurveyGap {
+                cause: Cause::Uncovered,
+                item: mount.path.to_string_lossy().into(),
+                why,
+                fix,
+            });
         }
-        self.warnings.append(&mut warnings);
         Ok(())
     }
 
@@ -100,7 +114,7 @@ impl Survey {
         !self.volumes.iter().any(is_used)
     }
 
-    /// Warns about each volume that has lost its last container, because the application may now write elsewhere.
+    /// Adds a gap for each volume that has lost its last container, because the application may now write elsewhere.
     pub fn report_abandoned(&mut self, config: &VolumesConfig, state_dir: &Path) {
         for volume in &self.volumes {
             let name = &volume.name;
@@ -110,10 +124,12 @@ impl Survey {
                 continue;
             }
             if let Some(container) = usage::last_user(state_dir, volume) {
-                self.warnings.push((
-                    format!("volume {name} has lost its last container, {container}, so its application may now write elsewhere"),
-                    "select the volumes that are in use, or add it to `may_be_unused` or `except` in the section of agent.toml or agent.d".into(),
-                ));
+                self.gaps.push(SurveyGap {
+                    cause: Cause::Uncovered,
+                    item: tree_path(name),
+                    why: format!("volume {name} has lost its last container, {container}, so its application may now write elsewhere"),
+                    fix: "select the volumes that are in use, or add it to `may_be_unused` or `except` in the section of agent.toml or agent.d".into(),
+                });
             }
         }
     }
@@ -158,10 +174,12 @@ impl Survey {
         let is_unprepared =
             |container: &&Container| container.is_writing(volume) && !config.prepares(&container.name);
         match self.containers.iter().find(is_unprepared) {
-            Some(container) => self.warnings.push((
-                format!("{subject}, and container {} writes to it during the backup, so the copy may be unusable", container.name),
-                format!("set `quiesce` in agent.toml, or add the volume to `except` and use {source}"),
-            )),
+            Some(container) => self.gaps.push(SurveyGap {
+                cause: Cause::RunningServer,
+                item: tree_path(&volume.name),
+                why: format!("{subject}, and container {} writes to it during the backup, so the copy may be unusable", container.name),
+                fix: format!("set `quiesce` in agent.toml, or add the volume to `except` and use {source}"),
+            }),
             None => self.notes.push(format!("{subject}, which is copied as plain files and never started by a test restore; consider {source}")),
         }
     }

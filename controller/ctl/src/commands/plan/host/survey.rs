@@ -175,7 +175,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Adds a source, or returns the reason why it cannot be recovered.
+    /// Adds a source unless it has ended, or returns the reason why it cannot be recovered.
     async fn add(
         &mut self,
         cluster: &Cluster,
@@ -199,6 +199,12 @@ impl Survey {
                 "it has already been recovered as {}",
                 found.successor
             )));
+        }
+        if !found.ended.is_empty() {
+            let reason = escape(&found.ended);
+            self.warnings
+                .push(format!("{name} is not recovered, because {reason}"));
+            return Ok(None);
         }
         let request = v1::PlanRestoreRequest {
             source: name.to_string(),

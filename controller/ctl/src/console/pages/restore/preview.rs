@@ -153,7 +153,11 @@ async fn check_snapshot(
         snapshot,
         recover_to,
         method,
+        shortfall,
     } = planned;
+    if let Err(fault) = shortfall.verdict() {
+        notices.warn(fault.message);
+    }
     let root = snapshot.root();
     if root.clear.partial && !matches!(&method, Method::Files(prepared) if prepared.is_postgres) {
         notices.warn("this snapshot is partial: some data could not be read during the backup".into());

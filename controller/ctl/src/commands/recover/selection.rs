@@ -1,0 +1,156 @@
+//! Selects the snapshot and the recovery target of `recover`.
+
+use super::is_postgres;
+use crate::{
+    address::{Address, At, parse_at},
+    cli::RecoverArgs,
+    commands::restore::request::scope_of,
+};
+use holdfast_core::{
+    ErrorKind, Fault, Result, SnapshotId, SourceRef, UnixMillis,
+    fault::{invalid, not_found},
+    message,
+};
+use holdfast_driver_postgres::restore::WalJournal as _;
+use holdfast_drivers::position_of;
+use holdfast_net::kit::RecoveryKit;
+use holdfast_restore::{
+    OfflineRepository, Snapshot,
+    latest::{
+        Scope,
+        selection::{Flaw, Measure, Rule},
+    },
+};
+use holdfast_store::Store;
+use std::sync::Arc;
+
+const LIST: &str = "holdfastctl recover --from STORE --kit FILE --list";
+
+pub(super) enum Choice {
+    Snapshot(Chosen),
+    /// The source has no snapshots, so it may be a log source.
+    Logs(Box<OfflineRepository>, SourceRef),
+}
+
+pub(super) struct Chosen {
+    pub id: SnapshotId,
+    /// Whether the user specified its ID.
+    pub is_named: bool,
+    /// A newer snapshot that was skipped because it is partial.
+    partial: Option<SnapshotId>,
+}
+
+impl Chosen {
+    /// The result of a restore that has otherwise succeeded.
+    pub fn verdict(&self, is_replay: bool) -> Result<()> {
+        self.partial.filter(|_| !is_replay).map_or(Ok(()), |newer| {
+            let text = format!("the partial snapshot {newer} has newer versions of some data");
+            Err(Fault::new(ErrorKind::Partial, text).with_hint("name that snapshot to restore them"))
+        })
+    }
+}
+
+/// `text` is the ID of a snapshot, a source, or `SOURCE@SNAPSHOT`.
+pub(super) async fn choose(
+    store: &Arc<dyn Store>,
+    kit: &RecoveryKit,
+    text: &str,
+    args: &RecoverArgs,
+) -> Result<Choice> {
+    let named = |id| Chosen {
+        id,
+        is_named: true,
+        partial: None,
+    };
+    let source = match (text.parse(), text.parse::<Address>()) {
+        (Ok(id), _)
+        | (
+            _,
+            Ok(Address {
+                at: At::Snapshot(id), ..
+            }),
+        ) => return Ok(Choice::Snapshot(named(id))),
+        (
+            _,
+            Ok(Address {
+                source,
+                at: At::Latest,
+            }),
+        ) => source,
+        _ => {
+            let problem = format!("{text:?} is not a snapshot ID or a source; give a time with --at");
+            return Err(invalid(problem).with_hint(LIST));
+        }
+    };
+    let repository = OfflineRepository::open(Arc::clone(store), kit).await?;
+    let (all, _) = repository.select(&source, UnixMillis::MAX, Rule::complete(Measure::None));
+    let Some(newest) = all.first() else {
+        return Ok(Choice::Logs(Box::new(repository), source));
+    };
+    let time = match args.target.at.as_deref().map(parse_at).transpose()? {
+        Some(At::Time(time)) => time,
+        _ => UnixMillis::MAX,
+    };
+    let measure = measure_of(&repository.snapshot(*newest).await?);
+    let (ids, selection) = repository.select(&source, time, Rule::interactive(measure));
+    let Some(id) = selection.chosen.map(|index| ids[index]) else {
+        return Err(not_found(format!(
+            "this store has no complete snapshot of {source} for that time"
+        ))
+        .with_hint(LIST));
+    };
+    for (index, flaw) in selection.reasons() {
+        message!(
+            "note: skipping the newer snapshot {}, which {}",
+            ids[index],
+            flaw.describe()
+        );
+    }
+    let partial = selection.reasons().find(|(_, flaw)| *flaw == Flaw::Partial);
+    Ok(Choice::Snapshot(Chosen {
+        id,
+        is_named: false,
+        partial: partial.map(|(index, _)| ids[index]),
+    }))
+}
+
+fn measure_of(snapshot: &Snapshot) -> Measure {
+    match snapshot.root().sealed.source_kind() {
+        Some(kind) => holdfast_specs::snapshots(kind.as_str()).measure,
+        None if is_postgres(snapshot) => Measure::None,
+        None => Measure::Files,
+    }
+}
+
+/// Reads the journal if it is needed, and makes its end the target unless the options specify one.
+pub(super) async fn set_target(
+    args: &mut RecoverArgs,
+    repository: &mut OfflineRepository,
+    snapshot: &Snapshot,
+    chosen: &Chosen,
+) -> Result<()> {
+    let is_whole = args.files.is_whole();
+    let is_cluster = is_whole && is_postgres(snapshot);
+    let has_stream = is_whole && !is_cluster && position_of(snapshot).await?.is_some();
+    let target = &mut args.target;
+    if !is_cluster && !has_stream && !chosen.is_named {
+        // The time has only selected the snapshot.
+        target.at = None;
+    }
+    if has_stream && target.immediate {
+        target.immediate = false;
+        return Ok(());
+    }
+    let has_target = target.has_target()?;
+    if has_target || is_cluster || has_stream {
+        repository.read_journal(snapshot).await?;
+    }
+    if !has_target {
+        target.latest = has_stream || (is_cluster && repository.journal(snapshot).has_wal());
+    }
+    Ok(())
+}
+
+pub(super) fn scope(args: &RecoverArgs) -> Scope {
+    scope_of(&args.files, &args.server, &args.git, &args.kubernetes)
+}

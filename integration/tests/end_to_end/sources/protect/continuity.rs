@@ -1,0 +1,173 @@
+//! Sources whose data moves, is upgraded, is paused or ends, and what their verdicts and restores say afterwards.
+
+use super::{Host, postgres::selector};
+use holdfast_integration::harness::{
+    Output, Server,
+    exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
+    restored_root, stdout_of,
+};
+use std::{fs, os::unix::fs::symlink, path::Path};
+
+impl Host {
+    fn state_of(&self, source: &str) -> String {
+        let status = self.ctl("status -o json").json();
+        let mut all = status["protection"].as_array().unwrap().iter();
+        all.find(|row| row["source"] == source).unwrap()["state"]
+            .as_str()
+            .unwrap()
+            .into()
+    }
+}
+
+#[test]
+fn a_link_is_followed_at_each_backup() {
+    let host = Host::join("");
+    let link = host.path("uploads");
+    for (disk, content) in [("disk1", "old"), ("disk2", "new")] {
+        fs::create_dir(host.path(disk)).unwrap();
+        fs::write(host.path(disk).join("file"), content).unwrap();
+    }
+    symlink("disk1", &link).unwrap();
+    let _ = host.protect("files uploads").ok();
+    fs::remove_file(&link).unwrap();
+    symlink("disk2", &link).unwrap();
+    let _ = host.cluster.backup("db1/files").ok();
+    let _ = host.ctl("restore db1/files --to back").ok();
+    assert_eq!(
+        fs::read(restored_root(&host.path("back"), &link).join("file")).unwrap(),
+        b"new"
+    );
+
+    // A source that can no longer be read is at risk before its next backup is due.
+    fs::remove_file(&link).unwrap();
+    assert_ne!(host.cluster.backup("db1/files").code, 0);
+    assert_eq!(host.state_of("db1/files"), "at-risk");
+}
+
+#[test]
+fn a_paused_source_keeps_its_retention_and_an_ended_one_needs_a_time() {
+    let host = Host::join("");
+    fs::create_dir(host.path("srv")).unwrap();
+    fs::write(host.path("srv/file"), "content").unwrap();
+    let _ = host.protect("files srv").ok();
+    let _ = host
+        .ctl("policy set hourly --schedule @hourly --source db1/files")
+        .ok();
+    let policy = || {
+        let name = host.ctl("get sources db1/files -o json").ok().rows()[0]["policy"].clone();
+        let line = format!("get policies {} -o json", name.as_str().unwrap());
+        host.ctl(&line).ok().rows()[0]["document"].clone()
+    };
+    let running = policy();
+    assert_eq!(running["keep"]["within"], "2d");
+    for _ in 0..2 {
+        let _ = host.ctl("backup pause db1/files").ok();
+        assert_eq!(policy()["keep"], running["keep"]);
+        assert_eq!(host.state_of("db1/files"), "manual");
+    }
+    let _ = host.ctl("backup resume db1/files").ok();
+    assert_eq!(policy(), running);
+
+    let _ = host.protect("files srv --undo").ok();
+    assert_eq!(host.state_of("db1/files"), "at-risk");
+    let _ = host.ctl("backup pause db1/files").ok();
+    assert_eq!(host.state_of("db1/files"), "retired");
+    let refused = host.ctl("restore db1/files --to back").expect_code(CONFLICT);
+    assert!(refused.stderr.contains("has ended"), "{refused:?}");
+    let _ = host.ctl("check db1/files").expect_code(INVALID);
+    let step = format!(
+        "{{source: db1/files, agent: db1, to: {:?}}}",
+        host.path("state-restore/plan")
+    );
+    (host.cluster).apply(&format!(
+        "kind: RecoveryPlan\nname: p\nsteps: [{{name: r, restore: {step}}}]\n"
+    ));
+    let _ = host.ctl("plan check p").expect_code(FINDINGS);
+    let _ = host.ctl("restore db1/files --at now --to back").ok();
+}
+
+#[test]
+fn unlogged_tables_are_a_gap_until_that_is_accepted() {
+    let host = Host::join("");
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.start();
+    server.execute("CREATE UNLOGGED TABLE products AS SELECT 1 AS i");
+    let line = selector(&server);
+    assert!(
+        host.protect(&line)
+            .ok()
+            .text()
+            .contains("postgres.public.products")
+    );
+    assert_eq!(host.state_of("db1/postgres"), "at-risk");
+    let restore = |name: &str| {
+        host.ctl(&format!(
+            "restore db1/postgres --to {}",
+            host.base.path().join(name).display()
+        ))
+    };
+    assert!(
+        restore("first")
+            .expect_code(PARTIAL)
+            .stderr
+            .contains("public.products")
+    );
+
+    let _ = host.protect(&format!("{line} --omit-unlogged")).ok();
+    assert_eq!(host.state_of("db1/postgres"), "protected");
+    let _ = restore("second").ok();
+}
+
+#[test]
+fn a_source_continues_after_a_major_upgrade() {
+    let host = Host::join("");
+    let base = host.base.path();
+    let mut old = Server::init_small(base, "old");
+    old.start();
+    old.execute("CREATE TABLE t AS SELECT 1 AS i");
+    let _ = host.protect(&selector(&old)).ok();
+    let time = old.query("SELECT to_json(clock_timestamp()) #>> '{}'");
+    old.execute("INSERT INTO t VALUES (2)");
+    let _ = host.cluster.backup("db1/postgres").ok();
+    old.stop();
+
+    // Another spelling of the programs' directory runs `initdb`, so that each cluster has its own identifier.
+    let programs = stdout_of(Server::tool("pg_config").arg("--bindir"));
+    let programs = Path::new(programs.trim()).join("../bin");
+    let new_cluster = |name: &str| Server::init_with(base, name, &programs, &["--wal-segsize=1"]);
+
+    // An unrelated cluster on the same port is not its successor.
+    let mut empty = new_cluster("empty");
+    empty.start();
+    let _ = host.protect(&selector(&empty)).expect_code(CONFLICT);
+    empty.stop();
+
+    let mut new = new_cluster("new");
+    let mut upgrade = Server::tool("pg_upgrade");
+    upgrade
+        .current_dir(new.socket_dir())
+        .args(["-N", "-U", "postgres", "-b"])
+        .arg(&programs)
+        .arg("-d");
+    upgrade.arg(old.data()).arg("-D").arg(new.data());
+    let _ = Output::of(upgrade).ok();
+    new.start();
+    let output = host.protect(&selector(&new)).ok().text();
+    assert!(output.contains("db1/postgres is protected"), "{output}");
+
+    for (name, target, rows) in [("before", format!("--at {time}"), 1), ("after", String::new(), 2)] {
+        let to = base.join(name);
+        let _ = host
+            .ctl(&format!(
+                "restore db1/postgres {target} --production --to {}",
+                to.display()
+            ))
+            .ok();
+        let mut copy = Server::at(&to, &base.join(format!("{name}-socket")));
+        copy.start();
+        holdfast_integration::wait::until("the recovery", || {
+            (copy.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+        });
+        assert_eq!(copy.number("SELECT count(*) FROM t"), rows, "{name}");
+    }
+}
