@@ -52,16 +52,11 @@ fn a_policy_shows_what_it_inherits_when_it_starts_and_what_it_retains() {
     assert_contains(&ctl("get schedule").text(), &[words]);
     assert_contains(&ctl("get policies night").text(), &[words, "T03:00:00Z"]);
 
-    // The inherited rules retain one backup a day, and more backups are no loss.
+    // The inherited rules would retain only one backup a day, and more backups are no loss.
     for schedule in ["@every 1h", "0 * * * *"] {
         let printed = set("hourly", schedule, "--dry-run");
-        assert_contains(
-            &printed,
-            &[
-                "14 days, 8 weeks and 12 months",
-                "only the last backup of each day",
-            ],
-        );
+        assert_contains(&printed, &["14 days, 8 weeks and 12 months", "keep.within 2d"]);
+        assert!(!printed.contains("only the last"), "{printed}");
         assert!(!printed.contains("less frequent"), "{printed}");
     }
     let printed = set("hourly", "0 * * * *", "--unset spread --keep-hourly 24");

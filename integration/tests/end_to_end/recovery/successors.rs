@@ -322,6 +322,11 @@ fn old_names_lead_to_the_successors(hosts: &Hosts, group: &str, files: &Path, la
     }
     assert_says(
         hosts.ctl("restore h0/uploads --to oldest"),
+        CONFLICT,
+        &[&format!("has ended, because {last}/uploads replaced it")],
+    );
+    assert_says(
+        hosts.ctl("restore h0/uploads --at now --to oldest"),
         0,
         &[&format!("{last}/uploads replaced h0/uploads")],
     );

@@ -188,7 +188,10 @@ fn files_and_repositories_are_protected_and_undone() {
     assert_ne!(host.cluster.backup("db1/files").code, 0);
     let to = host.path("back/files");
     let _ = host
-        .ctl(&format!("restore db1/files --agent db1 --to {}", to.display()))
+        .ctl(&format!(
+            "restore db1/files --at now --agent db1 --to {}",
+            to.display()
+        ))
         .ok();
     assert_eq!(
         fs::read(restored_root(&to, &work).join("file")).unwrap(),

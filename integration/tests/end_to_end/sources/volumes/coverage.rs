@@ -5,6 +5,7 @@ use super::{
     mock::{Mock, Quirk},
     start_with_discovery,
 };
+use holdfast_integration::harness::exit_code::PARTIAL;
 use holdfast_integration::harness::{Cluster, Output, exit_code::FINDINGS};
 use std::fs;
 
@@ -36,9 +37,8 @@ fn writable_mounts_are_reported_until_a_source_covers_them() {
     let volumes = "volumes data --socket engine.sock";
 
     let uncovered = format!("the bind mount {photos} is not backed up");
-    let first = protect(&cluster, volumes).ok();
-    let last_lines = first.text().split_once("is protected").unwrap().1.to_owned();
-    assert!(last_lines.contains(&uncovered), "{first:?}");
+    let first = protect(&cluster, volumes).expect_code(FINDINGS);
+    assert!(first.stderr.contains(&uncovered), "{first:?}");
     let check = ctl(&cluster, "check web1/volumes").expect_code(FINDINGS);
     assert_reports(cluster.backup("web1/volumes"), FINDINGS, &uncovered);
     for report in [first, check] {
@@ -57,7 +57,7 @@ fn writable_mounts_are_reported_until_a_source_covers_them() {
     }
     let status = ctl(&cluster, "status").text();
     assert!(
-        status.contains(&uncovered) && status.contains("2 other mounts"),
+        status.contains(&uncovered) && status.contains("3 gaps"),
         "{status}"
     );
     assert_reports(ctl(&cluster, "discover"), 0, &format!("protect files {photos}"));
@@ -123,8 +123,8 @@ fn abandoned_volumes_are_reported_and_replaced_together() {
         "nothing was restored",
     );
     assert_eq!(fs::read_to_string(&file).unwrap(), "new");
-    let _ = restore("--volume data").ok();
+    let _ = restore("--volume data").expect_code(PARTIAL);
     assert_eq!(fs::read_to_string(&file).unwrap(), "old");
     fs::remove_file(&export).unwrap();
-    assert_reports(restore(""), 0, "empty (was empty, restoring 0 files)");
+    assert_reports(restore(""), PARTIAL, "empty (was empty, restoring 0 files)");
 }
