@@ -282,7 +282,8 @@ impl Preflight<'_> {
         self.check_data_directory(&opened, &backup, request.clone(), &spec.tablespaces, bytes)
             .await?;
         if self.recovery.is_none() {
-            crate::restore::configuration::needed(self.context, &opened.snapshot, spec).await?;
+            holdfast_driver_postgres::jobs::configuration::needed(self.context, &opened.snapshot, spec)
+                .await?;
         }
         if spec.instant {
             blocking(|| postgres::instant::check_mount().map_err(Fault::from)).await?;

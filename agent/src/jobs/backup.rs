@@ -451,6 +451,9 @@ impl BackupRun<'_> {
         if let (Some(_), Some(first)) = (hooks, sealed.trees.first_mut()) {
             first.entry.tree_attributes().has_hooks = true;
         }
+        if let (false, Some(first)) = (outcome.gaps.is_empty(), sealed.trees.first_mut()) {
+            first.entry.tree_attributes().has_gaps = true;
+        }
         match capture.foreign_owner() {
             Some(name) => ancestors::record_foreign_owner(&mut sealed, name),
             None if capture.has_host_owners() => {

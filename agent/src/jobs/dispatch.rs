@@ -3,10 +3,10 @@
 use super::{backup, low_priority};
 use crate::{
     actions,
-    restore::{by_kind, configuration, host, job, test_restore, undo},
+    restore::{by_kind, host, job, test_restore, undo},
 };
 use holdfast_core::{Code, Fault, Result, SourceRef, fault};
-use holdfast_driver_postgres::jobs::cluster;
+use holdfast_driver_postgres::jobs::{cluster, configuration};
 use holdfast_engine::{
     config::drop_in::DEFAULT_CONFIG,
     job_context::{JobContext, failed, or_interruption},

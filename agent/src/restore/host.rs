@@ -18,11 +18,11 @@ use holdfast_engine::{
     blocking::blocking,
     job_context::{JobContext, Phase},
     restore_job::{self, RECOVERED_DIRS},
+    setup::server::set_owner,
     sources::hooks,
 };
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobResult, RestoreSpec, job_offer::Work};
-use rustix::fs::{Mode, OFlags, fchmod, openat};
-use std::{fs::File, path::Path};
+use std::path::Path;
 
 /// Maximum number of paths or accounts that a message lists.
 const LISTED_MAX: usize = 8;
@@ -103,24 +103,4 @@ fn describe_moved(consent: &Consent, size: u64) -> Option<String> {
             dir.display()
         )
     })
-}
-
-/// Sets the owner and the mode of a path that has no symbolic link.
-fn set_owner(path: &Path, uid: Option<u32>, gid: Option<u32>, mode: u32) -> Result<()> {
-    let change = || {
-        let mut file = File::open("/")?;
-        for name in path.iter().skip(1) {
-            file = openat(
-                &file,
-                name,
-                OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC,
-                Mode::empty(),
-            )?
-            .into();
-        }
-        std::os::unix::fs::fchown(&file, uid, gid)?;
-        fchmod(&file, Mode::from_bits_truncate(mode))?;
-        file.sync_all()
-    };
-    change().map_err(fault::io_at("set the owner of", path))
 }

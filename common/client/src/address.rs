@@ -56,7 +56,7 @@ pub fn parse_at(text: &str) -> Result<At> {
     }
     Err(
         invalid(format!("{text:?} is not `latest`, a snapshot ID or a time"))
-            .with_hint("holdfastctl get snapshots"),
+            .with_hint("use a time such as \"2027-03-01 14:00 CET\" or \"1 hour ago\", or see: holdfastctl get snapshots"),
     )
 }
 

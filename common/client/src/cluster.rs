@@ -301,7 +301,7 @@ impl Cluster {
         if let Some(note) = note {
             let mut considered = all.iter().filter(|row| row.sequence >= snapshot.sequence);
             let has_loss = considered.any(|row| !row.lost_items.is_empty())
-                || crate::gaps::describe_damage(&snapshot, &all).is_some();
+                || latest::gaps::describe_damage(&snapshot, &all).is_some();
             let notice = if has_loss { Notice::Warning } else { Notice::Choice };
             self.notices.once(notice(format!("using {note}")));
         }

@@ -3,11 +3,13 @@
 //! The [`planner`] makes the choice. A [`Flaw`] is a reason to distrust a snapshot, and a [`Rule`] specifies which flaws
 //! are tolerated. This module converts the controller's snapshot rows for the planner, and its result into messages.
 
+pub(crate) mod gaps;
+
 use crate::{
     Notice, Notices,
     address::At,
     format::{count_of, short_time},
-    gaps, losses,
+    losses,
     rows::SnapshotRow,
 };
 use holdfast_core::{
@@ -249,7 +251,7 @@ fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
 
 /// Converts a row into the input of the planner. Flaws that matter only for a restore are omitted for
 /// `Purpose::Examine`.
-pub(crate) fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
+fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
     let is_restore = purpose == Purpose::Restore;
     let last_test = if is_restore { row.last_test.as_ref() } else { None };
     Candidate {

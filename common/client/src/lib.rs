@@ -10,7 +10,6 @@ pub mod context;
 pub mod data;
 pub mod events;
 pub mod format;
-pub mod gaps;
 pub mod journal;
 pub mod keyring;
 pub mod latest;

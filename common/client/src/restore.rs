@@ -11,6 +11,7 @@ mod older;
 mod recovery;
 mod request;
 mod resolved;
+mod shortfall;
 mod stream;
 
 pub use agent::AgentRestore;
@@ -20,6 +21,7 @@ pub use older::{OlderVersion, older_versions};
 pub use recovery::{Chosen, choose, choose_to};
 pub use request::{Action, FileOptions, RecoveryOptions, RestoreLayout, RestoreRequest};
 pub use resolved::{Changes, Resolved, directory, this_host};
+pub use shortfall::Shortfall;
 pub use stream::{replay_for, select_replay};
 
 use crate::{

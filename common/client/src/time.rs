@@ -49,6 +49,12 @@ fn parse_at(text: &str, now: &Zoned) -> Result<Option<Timestamp>> {
             let civil = DateTime::strptime("%Y %b %d %T", format!("{year} {month} {day} {time}")).ok();
             return civil.map(|civil| in_zone(text, civil, zone, now)).transpose();
         }
+        // The same in the locale en_US.
+        (&[_, day, month, year, time, half, zone], None) => {
+            let typed = format!("{year} {month} {day} {time} {half}");
+            let civil = DateTime::strptime("%Y %b %d %I:%M:%S %p", typed).ok();
+            return civil.map(|civil| in_zone(text, civil, zone, now)).transpose();
+        }
         // A weekday, as systemd prints it.
         ([weekday, _, ..], None) if weekday.chars().all(char::is_alphabetic) => drop(words.remove(0)),
         _ => {}
@@ -66,7 +72,12 @@ fn parse_at(text: &str, now: &Zoned) -> Result<Option<Timestamp>> {
         None => (&*joined, None),
     };
     if let Some(days) = days_back {
-        let time = civil.split_once(' ').and_then(|(_, time)| time_of_day(time));
+        let time = civil.split_once(' ').map_or("", |(_, time)| time);
+        if time.contains(['+', '-']) {
+            let date = now.date().saturating_sub(Span::new().days(days));
+            return Ok(format!("{date}T{}", time.replace(' ', "")).parse().ok());
+        }
+        let time = time_of_day(time);
         // The day is that of the named zone, if it is not an abbreviation.
         let today = zone
             .and_then(|name| now.in_tz(name).ok())
@@ -92,15 +103,21 @@ fn time_of_day(text: &str) -> Option<Time> {
 
 /// Resolves a local time in the zone with this name or abbreviation.
 fn in_zone(text: &str, civil: DateTime, name: &str, now: &Zoned) -> Result<Timestamp> {
-    let abbreviated = |zone: &TimeZone| {
+    let abbreviated = |civil: DateTime, zone: &TimeZone| {
         let mut found = readings(civil, zone);
         found.retain(|time| time.strftime("%Z").to_string().eq_ignore_ascii_case(name));
         found
     };
-    let zones = || (tz::db().available()).filter_map(|name| TimeZone::get(name.as_str()).ok());
-    let mut found = abbreviated(now.time_zone());
+    // People also use the abbreviation of the other season, as with CET in July.
+    let other_season = civil.saturating_add(Span::new().months(6));
+    let meant = |zone: TimeZone| match abbreviated(civil, &zone) {
+        found if found.is_empty() && !abbreviated(other_season, &zone).is_empty() => readings(civil, &zone),
+        found => found,
+    };
+    let mut found = abbreviated(civil, now.time_zone());
     if found.is_empty() && !name.contains('/') {
-        found = zones().flat_map(|zone| abbreviated(&zone)).collect();
+        let zones = (tz::db().available()).filter_map(|name| TimeZone::get(name.as_str()).ok());
+        found = zones.flat_map(meant).collect();
     }
     if !found.is_empty() {
         return one_of(text, found);
@@ -177,6 +194,7 @@ mod tests {
             ("yesterday 14:00", "2027-01-05T13:00:00Z"),
             ("Yesterday at 9:05", "2027-01-05T08:05:00Z"),
             ("yesterday 14:00 UTC", "2027-01-04T14:00:00Z"),
+            ("yesterday 14:00 +05:30", "2027-01-05T08:30:00Z"),
             ("today 00:10", "2027-01-05T23:10:00Z"),
             ("2027-01-04 10:00:00.123 CET", "2027-01-04T09:00:00.123Z"),
             ("2026-10-25 02:30 CEST", "2026-10-25T00:30:00Z"),
@@ -185,6 +203,7 @@ mod tests {
             (" 2027-01-04  10:00 asia/tokyo ", "2027-01-04T01:00:00Z"),
             ("2027-01-04T10:00[Asia/Tokyo]", "2027-01-04T01:00:00Z"),
             ("Mon 2027-01-04 10:00:00 UTC", "2027-01-04T10:00:00Z"),
+            ("Mon 04 Jan 2027 02:00:00 PM CET", "2027-01-04T13:00:00Z"),
             ("Mon Jan  4 10:00:00 CET 2027", "2027-01-04T09:00:00Z"),
         ] {
             assert_eq!(parsed(text).unwrap().as_deref(), Some(expected), "{text}");
@@ -201,6 +220,7 @@ mod tests {
                 "2026-10-25 02:30 Europe/Berlin",
                 ["02:30:00+02:00", "02:30:00+01:00"],
             ),
+            ("2026-07-01 10:00 PST", ["10:00:00-07:00", "10:00:00+08:00"]),
             ("2027-01-04 10:00 IST", ["10:00:00+05:30", "10:00:00+02:00"]),
             ("2027-01-04 10:00", ["10:00:00+01:00", "10:00:00Z"]),
             ("2027-03-28 02:30 Europe/Berlin", ["does not exist", "offset"]),

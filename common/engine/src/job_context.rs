@@ -3,7 +3,12 @@
 mod trace;
 
 use crate::{
-    cancel::cancelled, config::Config, engine::Stats, lease::Outage, limits::JobLimits, setup::Setups,
+    cancel::cancelled,
+    config::Config,
+    engine::Stats,
+    lease::Outage,
+    limits::JobLimits,
+    setup::{Setups, coverage::HostSources},
     state::State,
 };
 use holdfast_core::{
@@ -12,6 +17,7 @@ use holdfast_core::{
     limits,
 };
 use holdfast_net::client::{ClientTls, Connection, connect_pool_with_retries};
+use holdfast_proto::v1::registration_service_client::RegistrationServiceClient;
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobProgress, JobResult};
 use holdfast_restore::files::Aside;
 use parking_lot::Mutex;
@@ -98,6 +104,15 @@ pub struct JobContext {
 }
 
 impl JobContext {
+    /// Asks the controllers for this host's sources.
+    pub async fn host_sources(&self) -> Result<HostSources> {
+        let client = RegistrationServiceClient::new(self.connect_data().await?.swap_remove(0));
+        let agent = self.state.membership.name.clone();
+        let host = HostSources::request(&client, Arc::clone(&self.config), agent, self.setups).await?;
+        self.outage.record(false);
+        Ok(host)
+    }
+
     /// Creates the context of a job that is starting.
     pub fn new(
         (job, attempt): (JobId, u32),

@@ -104,7 +104,7 @@ impl Gap {
 
     /// The gap that an entry of a snapshot's `left_out` stands for, if any.
     pub fn of_omission(path: &[u8], reason: &str) -> Option<Self> {
-        let (name, text) = reason.strip_prefix(stored::GAP)?.split_once(": ")?;
+        let (name, text) = stored::gap_of(reason)?;
         let cause: Result<Cause, serde::de::value::Error> = Cause::deserialize(name.into_deserializer());
         // A later version may have further causes.
         let cause = cause.unwrap_or(Cause::Uncovered);

@@ -59,6 +59,11 @@ pub fn is_incomplete(finding: &str) -> bool {
     finding.starts_with(INCOMPLETE)
 }
 
+/// The name of the cause and the text, if the reason in a snapshot's `left_out` is that of a gap.
+pub fn gap_of(reason: &str) -> Option<(&str, &str)> {
+    reason.strip_prefix(GAP)?.split_once(": ")
+}
+
 /// The path and the text of each finding in the `damage` of a test restore; `None` if other data may be damaged too.
 pub fn damaged_paths(damage: &str) -> Option<Vec<(&str, &str)>> {
     if damage.chars().count() >= DAMAGE_LEN_MAX {

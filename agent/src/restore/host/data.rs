@@ -2,14 +2,12 @@
 
 use super::{aside, describe_moved, layout::Layout, services};
 use crate::restore::consent::{Consent, not_allowed};
-use holdfast_core::{Result, fault};
+use holdfast_core::Result;
 use holdfast_driver_postgres::restore::{Backup, tablespace_targets};
 use holdfast_engine::{
     blocking::blocking,
-    config::drop_in,
-    setup::server::{ServerSetup, Settings, SettingsFile},
+    setup::server::{ServerSetup, Settings},
 };
-use holdfast_net::durable;
 use holdfast_restore::Snapshot;
 use std::path::{Path, PathBuf};
 
@@ -83,30 +81,8 @@ impl Preparation {
             if file.path.exists() {
                 aside::keep_copy(&consent, &file.path)?;
             }
-            install(file)?;
+            file.install()?;
         }
         Ok(self.settings.note)
     }
-}
-
-/// Writes a configuration file, and creates its directories.
-pub(crate) fn install(file: &SettingsFile) -> Result<()> {
-    let SettingsFile {
-        path,
-        content,
-        mode,
-        uid,
-        gid,
-    } = file;
-    for dir in Vec::from_iter(path.ancestors().skip(1).take_while(|dir| !dir.exists()))
-        .into_iter()
-        .rev()
-    {
-        drop_in::create_dir(dir, 0o755)?;
-        // The server's account edits its configuration.
-        std::os::unix::fs::lchown(dir, Some(*uid), Some(*gid))
-            .map_err(fault::io_at("set the owner of", dir))?;
-    }
-    durable::write(path, content, durable::PRIVATE_FILE)?;
-    super::set_owner(path, Some(*uid), Some(*gid), *mode)
 }

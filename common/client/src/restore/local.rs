@@ -176,6 +176,8 @@ impl LocalRestore {
             allowed: None,
             role: if self.recovery.production {
                 postgres::local_replacement(&self.snapshot)
+            } else if self.recovery.keeps_address {
+                ServerRole::AddressedCopy
             } else {
                 ServerRole::Copy
             },

@@ -5,8 +5,7 @@ use crate::{
     address::At,
     cluster::Cluster,
     data::Opener,
-    gaps,
-    latest::{self, Purpose},
+    latest::{self, Purpose, gaps},
     losses,
     rows::SnapshotRow,
 };
@@ -30,7 +29,9 @@ pub struct OlderVersion {
     pub snapshot: SnapshotRow,
     /// Whether it only supplies the files that the selected snapshot could not read.
     pub only_missing: bool,
-    /// Whether the source itself has no better version, because a test has found the newest one corrupt.
+    /// Whether the selected snapshot has a damaged or torn version of it.
+    pub replaces_damage: bool,
+    /// Whether no better version can exist, because a test has found that of the next snapshot corrupt.
     pub is_best: bool,
 }
 
@@ -66,9 +67,14 @@ pub async fn older_versions(cluster: &Cluster, request: &RestoreRequest) -> Resu
         }
         candidates.push((lost.path.clone(), lost.last_copy, false, false));
     }
-    let gaps = gaps::within(newest, &all, &request.scope);
+    let gaps = gaps::within(&source, newest.id, &all, &request.scope);
     for open in gaps.open {
-        let is_best = open.gap.cause == Cause::Corrupt && open.found_in == newest.id;
+        let previous = all
+            .iter()
+            .find(|row| row.is_visible() && row.sequence < newest.sequence);
+        let is_best = open.gap.cause == Cause::Corrupt
+            && open.found_in == newest.id
+            && open.last_intact == previous.map(|row| row.id);
         let only_missing = open.gap.cause == Cause::Unreadable;
         if candidates.iter().all(|(item, ..)| *item != open.gap.item) {
             candidates.push((open.gap.item, open.last_intact, only_missing, is_best));
@@ -95,6 +101,7 @@ pub async fn older_versions(cluster: &Cluster, request: &RestoreRequest) -> Resu
         }
         if !paths.is_empty() {
             versions.push(OlderVersion {
+                replaces_damage: !only_missing && losses::lacking_items(newest).all(|lost| lost.path != item),
                 item,
                 paths,
                 snapshot: row.clone(),

@@ -133,6 +133,9 @@ pub struct RecoveryOptions {
     /// The time of the event, if `lsn` is the position of one.
     #[arg(skip)]
     pub event_time: Option<holdfast_core::UnixMillis>,
+    /// Whether a copy of PostgreSQL retains the original's port and sockets.
+    #[arg(skip)]
+    pub keeps_address: bool,
     /// Recover to the end of this transaction.
     #[arg(long, value_name = "XID", group = "target", help_heading = "PostgreSQL")]
     pub xid: Option<u64>,

@@ -8,7 +8,6 @@ use super::{
 use crate::{
     config::Config,
     detect::{self, Mounts},
-    job_context::JobContext,
 };
 use holdfast_core::{ErrorKind, Name, Result, SourceRef};
 use holdfast_net::{client::Connection, retry::across_failover};
@@ -57,15 +56,6 @@ impl HostSources {
             Err(fault) => return Err(fault),
         };
         Ok(Self::new(config, agent, sources, setups))
-    }
-
-    /// Asks the controllers during a job.
-    pub async fn of_job(context: &JobContext) -> Result<Self> {
-        let client = RegistrationServiceClient::new(context.connect_data().await?.swap_remove(0));
-        let agent = context.state.membership.name.clone();
-        let host = Self::request(&client, Arc::clone(&context.config), agent, context.setups).await?;
-        context.outage.record(false);
-        Ok(host)
     }
 
     /// The resolved data directories of the servers that have a source. It blocks.

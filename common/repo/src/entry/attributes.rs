@@ -36,6 +36,8 @@ const TAG_OWNERS: u64 = 12;
 const TAG_SOURCE_KIND: u64 = 14;
 /// Marks a backup that ran between hooks. It has no value.
 const TAG_HOOKS: u64 = 16;
+/// Marks a backup that has recorded gaps in the catalog. It has no value.
+const TAG_GAPS: u64 = 18;
 
 /// Identifies a file that has several hard links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -244,6 +246,7 @@ impl Attributes {
                     .map(|value| (TAG_SOURCE_KIND, value.into())),
             );
             pairs.extend(tree.has_hooks.then(|| (TAG_HOOKS, Vec::new().into())));
+            pairs.extend(tree.has_gaps.then(|| (TAG_GAPS, Vec::new().into())));
         }
         pairs
     }
@@ -316,6 +319,7 @@ impl Attributes {
                         Some(TreeAttributes::decode_source_kind(&mut value)?);
                 }
                 TAG_HOOKS if is_tree_root => attributes.of_tree.get_or_insert_default().has_hooks = true,
+                TAG_GAPS if is_tree_root => attributes.of_tree.get_or_insert_default().has_gaps = true,
                 unknown if unknown & 1 == 1 => {
                     return Err(RepoError::TooNew {
                         what: "a directory entry",

@@ -53,6 +53,8 @@ pub struct TreeAttributes {
     pub source_kind: Option<Name>,
     /// Whether the backup ran between hooks. Set only on the first tree of a root object.
     pub has_hooks: bool,
+    /// Whether the backup has gaps besides unreadable data. Set only on the first tree of a root object.
+    pub has_gaps: bool,
 }
 
 impl TreeAttributes {
@@ -241,7 +243,7 @@ mod tests {
             users in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
             groups in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
         ) {
-            let of_tree = TreeAttributes { above, users, groups, source_kind: None, has_hooks: true };
+            let of_tree = TreeAttributes { above, users, groups, source_kind: None, has_hooks: true, has_gaps: true };
             let sealed = RootSealed { trees: vec![tree("/srv/a", of_tree)], ..RootSealed::default() };
             prop_assert_eq!(round_trip(&sealed).unwrap(), sealed);
         }

@@ -8,9 +8,10 @@ use holdfast_repo::{Entry, EntryKind, Timestamp};
 use rustix::{
     fs::{self, AtFlags, FileType, Stat},
     io::Errno,
+    process::{Pid, test_kill_process},
     time::{ClockId, clock_gettime},
 };
-use std::os::fd::BorrowedFd;
+use std::{io::Read as _, os::fd::BorrowedFd};
 
 /// Sets of names that identify a directory as Holdfast's own: a store, an agent's state, a controller's data and
 /// identity, and an administrator's keys.
@@ -22,6 +23,23 @@ const HOLDFAST_DIR_MARKERS: [&[&str]; 6] = [
     &["issuing-ca.pem", "controller.pem", "cluster.toml"],
     &["keyring", "context.toml"],
 ];
+
+/// Whether a running database server uses this very directory, and not the one from which it was copied.
+pub(super) fn has_running_server(dir: BorrowedFd<'_>) -> bool {
+    /// The first two lines have the server's PID and its data directory.
+    const HEAD_LEN_MAX: u64 = 8192;
+    let is_running = || {
+        let mut head = String::new();
+        let file = holdfast_fs::open_file(dir, b"postmaster.pid").ok()?;
+        file.take(HEAD_LEN_MAX).read_to_string(&mut head).ok()?;
+        let mut lines = head.lines();
+        let pid = Pid::from_raw(lines.next()?.parse().ok().filter(|pid| *pid > 0)?)?;
+        let (named, own) = (fs::stat(lines.next()?).ok()?, fs::fstat(dir).ok()?);
+        let is_same = (named.st_dev, named.st_ino) == (own.st_dev, own.st_ino);
+        Some(is_same && test_kill_process(pid) != Err(Errno::SRCH))
+    };
+    is_running() == Some(true)
+}
 
 /// The status of an entry, without following a symlink or triggering an automount. `None` only if it certainly does not
 /// exist.

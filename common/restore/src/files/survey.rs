@@ -199,6 +199,7 @@ impl Surveyor<'_> {
             });
         SurveyDir {
             collisions: NameCollisions::of(handle.as_fd()).map(RefCell::new),
+            is_in_use: !self.options.is_database_cluster() && lookup::has_running_server(handle.as_fd()),
             nearest: Rc::new(handle),
             exists: true,
             device,
@@ -235,6 +236,7 @@ impl Surveyor<'_> {
                 );
                 return Some(SurveyDir {
                     is_fully_selected,
+                    is_in_use: subdir.is_in_use || parent.is_in_use,
                     ..subdir
                 });
             }
@@ -494,6 +496,12 @@ impl Visitor for Surveyor<'_> {
         let is_same = existing.map_or(Ok(false), |existing| {
             self.has_same_content(opener, dir, &entry, &existing)
         });
+        if dir.is_in_use && !matches!(is_same, Ok(true)) && !entry.name.ends_with(b".conf") {
+            return Err(RestoreError::Target {
+                target: shown(&dir.host_path.path_of(&entry.name)),
+                reason: "it belongs to a running database server; select other files with --path, and restore the database from its own source",
+            });
+        }
         let (side_files, path) = (&mut self.result.side_files, || dir.path.path_of(&entry.name));
         if let (Some(fd), Ok(is_same)) = (dir.fd(), &is_same)
             && !side_files.plan_restore(fd, &entry, existing.as_ref(), *is_same, path)

@@ -9,7 +9,7 @@ use crate::Snapshot;
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
 use holdfast_job::gap::{self, Gap, Test};
 use holdfast_policy::{
-    items::Scope,
+    items::{Loss, Scope},
     selection::{
         Candidate, Counts, Measure, Rule, Selection,
         gaps::{self, Evidence, Gaps},
@@ -57,17 +57,43 @@ impl OfflineRepository {
         Some(format!("snapshot {id} of {source} {predicate}"))
     }
 
-    /// The gaps that affect a restore of `scope`. Of a snapshot that is newer than the catalog backup, only its root object
-    /// is known.
+    /// The gaps that affect a restore of `scope`. An export or an older catalog backup does not list them, and the root
+    /// object then shows only that there are some.
     pub fn gaps_within(&self, snapshot: &Snapshot, scope: &Scope) -> Gaps {
-        let root = &snapshot.root().clear;
+        let (root, trees) = (&snapshot.root().clear, &snapshot.root().sealed.trees);
         let mut history = self.history(&root.source, root.snapshot);
-        if self.record(root.snapshot).is_none() {
-            let own = gap::list([], root.partial.into(), [], None);
+        let attributes = trees
+            .first()
+            .and_then(|tree| tree.entry.attributes.as_ref()?.of_tree.as_ref());
+        let has_gaps = attributes.is_some_and(|tree| tree.has_gaps);
+        let is_listed = self.record(root.snapshot).is_some_and(|record| {
+            record.partial == root.partial && (!has_gaps || !record.left_out.is_empty())
+        });
+        if !is_listed {
+            let mut own = gap::list([], root.partial.into(), [], None);
+            let text = "its backup recorded missing or doubtful data, which this store does not list";
+            own.extend(has_gaps.then(|| Gap::new(gap::Cause::Uncovered, "", text)));
             history.insert(0, Evidence::new(root.snapshot, &Candidate::default(), own, false));
         }
         let is_wanted = |gap: &Gap| gaps::is_within(gap, scope);
         Gaps::of(&root.source, root.snapshot, &history, is_wanted)
+    }
+
+    /// The unaccepted losses of items that a snapshot lacks, within `scope`.
+    pub fn losses_within(&self, snapshot: &Snapshot, scope: &Scope) -> Vec<&Loss> {
+        let root = &snapshot.root().clear;
+        let finished_at = self
+            .record(root.snapshot)
+            .map_or(root.finished_at, |record| record.finished_at);
+        let findings = self.inventory.iter().flat_map(|inventory| &inventory.findings);
+        let own = findings.filter(|(source, _)| *source == root.source);
+        let losses = own.flat_map(|(_, findings)| &findings.shortfall.losses);
+        let is_lacking =
+            |loss: &&Loss| loss.since <= finished_at && loss.until.is_none_or(|until| finished_at < until);
+        losses
+            .filter(is_lacking)
+            .filter(|loss| scope.covers(&loss.path))
+            .collect()
     }
 
     fn record(&self, id: SnapshotId) -> Option<&SnapshotRecord> {

@@ -32,6 +32,8 @@ pub(super) struct Inventory {
     /// The stream tails of an export, each with its file's name and length.
     #[serde(default, rename = "exported_tails")]
     pub tails: Vec<(SourceRef, String, u64)>,
+    #[serde(default, skip_serializing)]
+    pub findings: Vec<(SourceRef, FindingsRecord)>,
     /// Whether the store has a newer catalog backup that the kit does not open, as it does after a takeover.
     #[serde(skip)]
     pub is_superseded: bool,
@@ -69,6 +71,18 @@ pub(super) struct SnapshotRecord {
     pub last_test: Option<TestRecord>,
     #[serde(default, skip_serializing)]
     pub anomaly: Option<serde::de::IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct FindingsRecord {
+    pub shortfall: ShortfallRecord,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ShortfallRecord {
+    pub losses: Vec<holdfast_policy::items::Loss>,
 }
 
 #[derive(Default, Deserialize)]

@@ -1,5 +1,4 @@
 //! Copies tables, or some of their rows, from a scratch server to another server in one transaction.
-//!
 //! The *scratch server* is a temporary server into which the backup has been restored. The *target* is the server that
 //! receives the rows. A table that is missing on the target is created; otherwise the rows are merged into it.
 

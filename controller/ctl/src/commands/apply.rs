@@ -104,7 +104,7 @@ async fn apply_and_report(
     };
     output::report_as(&list, format, || applied.iter().map(line).collect())?;
     let may_delete_snapshots = applied.iter().zip(&set.documents).any(|(result, document)| {
-        result.outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some())
+        result.outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some() && policy.paused_from.is_none())
     });
     if may_delete_snapshots && may_change_retention {
         message!(

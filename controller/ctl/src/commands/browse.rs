@@ -12,7 +12,7 @@ use crate::{
     cluster::Cluster,
     output::{self, Format, columns},
 };
-use holdfast_client::{address::At, gaps::Shortfall};
+use holdfast_client::{address::At, restore::Shortfall};
 use holdfast_core::{Fault, Result, fault::invalid};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
 use holdfast_restore::latest::Scope;
@@ -167,6 +167,7 @@ pub(crate) async fn cat(
     path: &OsStr,
     show_secrets: bool,
 ) -> Result<()> {
+    super::restore::successor::refuse_latest_of_ended(cluster, address).await?;
     let snapshot = data::open_address(cluster, address).await?;
     let scope = Scope::Paths(vec![path.to_string_lossy().into()]);
     let shortfall = Shortfall::of(cluster, address, snapshot.root().clear.snapshot, &scope, false).await?;

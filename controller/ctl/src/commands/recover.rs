@@ -17,7 +17,7 @@ use holdfast_core::{
     fault::{invalid, unsupported},
     message,
 };
-use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget};
+use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget, WalJournal as _};
 use holdfast_drivers::position_of;
 use holdfast_job::gap;
 use holdfast_net::kit::RecoveryKit;
@@ -141,7 +141,9 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
     if let Some(warning) = repository.damage_warning(id) {
         message!("warning: {warning}");
     }
-    let mut gaps = repository.gaps_within(&snapshot, &selection::scope(args));
+    let scope = restore::by_kind::Request::from(args).scope();
+    let mut gaps = repository.gaps_within(&snapshot, &scope);
+    let losses = repository.losses_within(&snapshot, &scope);
     if !args.dump.table.is_empty() {
         (gaps.open).retain(|open| open.gap.cause != gap::Cause::UnloggedTables);
     }
@@ -149,7 +151,7 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
         gaps.refuse_damage()?;
     }
     let is_replay = target.is_some();
-    let verdict = || gaps.verdict().and_then(|()| chosen.verdict(is_replay));
+    let verdict = || gaps.verdict().and_then(|()| chosen.verdict(is_replay, &losses));
     let replay = stream_replay(args, &repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
@@ -208,7 +210,11 @@ async fn stream_replay(
     Ok(Some(StreamReplay { options, streams }))
 }
 
-fn is_postgres(snapshot: &Snapshot) -> bool {
+fn has_wal(repository: &OfflineRepository, snapshot: &Snapshot) -> bool {
+    repository.journal(snapshot).has_wal()
+}
+
+fn is_cluster(snapshot: &Snapshot) -> bool {
     let trees = &snapshot.root().sealed.trees;
     trees.iter().any(|tree| tree.path == DATA.as_bytes())
 }

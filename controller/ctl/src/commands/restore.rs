@@ -14,7 +14,7 @@ mod postgres;
 mod postgres_report;
 mod report;
 pub(super) mod request;
-mod successor;
+pub(crate) mod successor;
 
 pub(crate) use postgres::{start as start_server, start_and_wait};
 
@@ -28,7 +28,7 @@ use crate::{
     rows::ClusterReportRow,
 };
 use by_kind::KindRestore;
-use holdfast_client::gaps::Shortfall;
+use holdfast_client::restore::Shortfall;
 use holdfast_client::restore::{
     FileOptions, LocalRestore, Prepared, RestoreRequest, Work, prepare, prepare_without_keys,
     refuse_rollback_within, select, select_replay, with_spool_hint,

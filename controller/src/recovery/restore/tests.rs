@@ -162,7 +162,7 @@ fn partial_emptied_and_later_snapshots_are_skipped() {
     fixture.snapshot(4, |snapshot| snapshot.partial = true);
     let step = json!({"to": "/srv"});
     let newest = fixture.resolve(step.clone(), None).unwrap();
-    assert_eq!((newest.jobs[0].point.at, newest.warnings.len()), (200_000, 2));
+    assert_eq!((newest.jobs[0].point.at, newest.warnings.len()), (200_000, 3));
     assert_eq!(newest.jobs[0].point.loss_ms(), 800_000);
     // Snapshot 2 was still running at the target, so it may contain later changes.
     let earlier = fixture.resolve(step.clone(), Some(205_000)).unwrap();

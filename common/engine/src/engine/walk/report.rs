@@ -59,7 +59,7 @@ impl Directory {
         match live.server_dirs.containing(&path) {
             Some(dir) => live.busy_server_dirs.add(dir),
             // `journalctl` reads the journals of systemd in any state.
-            None if path.ends_with(b".journal") => {}
+            None if path.ends_with(b".journal") && path.windows(13).any(|part| part == b"/log/journal/") => {}
             None => live.changed.add(path),
         }
     }

@@ -119,6 +119,13 @@ pub fn as_typed(paths: &[PathBuf]) -> Vec<PathBuf> {
         _ => real_path(path),
     };
     let mut paths: Vec<PathBuf> = paths.iter().map(absolute).collect();
+    // Another root stores a link that it contains, and a restore cannot put a directory in the same place.
+    let typed = paths.clone();
+    for path in &mut paths {
+        if typed.iter().any(|other| other != path && path.starts_with(other)) {
+            *path = real_path(path);
+        }
+    }
     paths.sort();
     let mut targets = std::collections::BTreeSet::new();
     paths.retain(|path| targets.insert(real_path(path)));

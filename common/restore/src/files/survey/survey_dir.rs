@@ -27,6 +27,8 @@ pub(super) struct SurveyDir {
     pub(super) path: PathLink,
     pub(super) host_path: PathLink,
     pub(super) is_fully_selected: bool,
+    /// Whether it is, or is below, the data directory of a running database server.
+    pub(super) is_in_use: bool,
     pub(super) collisions: Option<RefCell<NameCollisions>>,
     /// The temporary files of earlier restores, listed on first use.
     pub(super) leftovers: OnceCell<Vec<Vec<u8>>>,
@@ -49,6 +51,7 @@ impl SurveyDir {
             path: self.path.below(name),
             host_path: self.host_path.below(name),
             is_fully_selected,
+            is_in_use: self.is_in_use,
             collisions: self.collisions.as_ref().map(|_| RefCell::default()),
             leftovers: OnceCell::new(),
             open_count: Rc::clone(&self.open_count),

@@ -97,7 +97,7 @@ impl FilesArgs {
         for (kind, driver) in host.setups {
             for dir in driver.live_directories() {
                 if paths::normalized(paths).iter().any(|path| dir.starts_with(path)) {
-                    plan.note(format!("A database is running in {}. This source is at risk until that has its own: holdfast-agent protect {kind}", dir.display()));
+                    plan.note(format!("A database is running in {}. Unless it has its own source, this one is at risk; see: holdfast-agent protect {kind}", dir.display()));
                 }
             }
         }

@@ -265,10 +265,14 @@ async fn check_record(
     if recorded.is_none_or(|id| id == system_id) || cluster::has_moved_to(host, record, &system_id).await? {
         return Ok(false);
     }
-    // `pg_upgrade` and `pg_dumpall` carry the agent's role over, with its marker.
-    let names = logins(host, record);
-    let roles = Roles::query(admin, &names).await?;
-    let is_upgraded = (names.iter()).any(|name| roles.get(name).marker.as_ref() == Some(&record.marker));
+    // An upgrade carries the agent's role over with its marker. Its privileges show that the databases came too.
+    let is_upgraded = admin
+        .is_true(&format!(
+            "EXISTS (SELECT FROM pg_shdepend WHERE classid = 'pg_proc'::regclass \
+             AND shobj_description(refobjid, 'pg_authid') = {})",
+            quote::literal(&record.marker)
+        ))
+        .await?;
     let next = match &record.shared_source {
         Some(source) => format!(
             "after a major upgrade, have an administrator run `holdfastctl journal reset {source}`, and repeat this command"

@@ -192,16 +192,24 @@ pub(super) fn isolate(
         auto.set(name, value)?;
     }
     for (name, handling) in classified() {
-        match handling {
-            Handling::Disabled(value) => auto.set(name, value)?,
-            Handling::Private(value) if auto.get(name).as_deref() != Some(value) => {
-                auto.set(&saved_name(name), &auto.get(name).unwrap_or_default())?;
-                auto.set(name, value)?;
-            }
-            _ => {}
+        if let Handling::Disabled(value) = handling {
+            auto.set(name, value)?;
         }
     }
     Ok(isolation)
+}
+
+/// Gives a copy its own address, at which production's clients do not reach it.
+pub(super) fn make_private(auto: &mut SettingsFile) -> Result<(), PgError> {
+    for (name, handling) in classified() {
+        if let Handling::Private(value) = handling
+            && auto.get(name).as_deref() != Some(value)
+        {
+            auto.set(&saved_name(name), &auto.get(name).unwrap_or_default())?;
+            auto.set(name, value)?;
+        }
+    }
+    Ok(())
 }
 
 /// Keeps a replacement's subscriptions from running. [`lift`] undoes this.

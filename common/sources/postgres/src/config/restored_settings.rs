@@ -39,6 +39,8 @@ pub enum ServerRole {
     /// A copy, which is isolated from the original, because that may still be running.
     #[default]
     Copy,
+    /// Such a copy that retains the original's port and sockets, for an administrator who has lost the original.
+    AddressedCopy,
     /// The original's replacement, which runs its background workers.
     Production {
         /// Whether it runs on the original's host. Only there, and in the original's data directory, does it continue
@@ -51,6 +53,10 @@ pub enum ServerRole {
 }
 
 impl ServerRole {
+    pub fn is_copy(self) -> bool {
+        matches!(self, Self::Copy | Self::AddressedCopy)
+    }
+
     /// Whether this is a replacement whose subscriptions wait for an operator.
     pub fn holds_subscriptions(self) -> bool {
         matches!(
@@ -128,13 +134,16 @@ pub fn adjust_settings(
     for limit in &adjustments.raised {
         auto.set(limit.setting, &limit.needed.to_string())?;
     }
-    if is_primary && role == ServerRole::Copy {
+    if is_primary && role.is_copy() {
         let replay = match recovery {
             None => Replay::Crash,
             Some(recovery) if recovery.action == TargetAction::Pause => Replay::HotStandby,
             Some(_) => Replay::Archive,
         };
         adjustments.isolation = isolation::isolate(auto, main, replay, location)?;
+        if role == ServerRole::Copy {
+            isolation::make_private(auto)?;
+        }
         auto.set(RESTORED_SETTING, "on")?;
         if location.is_original && location.is_original_host {
             auto.set(ARCHIVE_MODE_SETTING, &archive_mode)?;

@@ -25,7 +25,6 @@ use holdfast_engine::{
     engine::{Outcome, StreamProducer},
     job_context::JobContext,
     selection::Selection,
-    setup::coverage::HostSources,
     sources::{
         finding, hooks,
         interface::{Capture, SourceKind},
@@ -201,9 +200,7 @@ impl Backup {
     async fn open(&self, context: &JobContext) -> Result<(Survey, Arc<Selection>)> {
         let state_dir = context.state.dir();
         let mut survey = Survey::take(&self.engine, &self.config, state_dir).await?;
-        survey
-            .check_mounts(&self.config, HostSources::of_job(context))
-            .await?;
+        survey.check_mounts(&self.config, context.host_sources()).await?;
         let spec = FilesSpec {
             roots: survey
                 .dirs

@@ -1,23 +1,21 @@
 //! Selects the snapshot and the recovery target of `recover`.
 
-use super::is_postgres;
+use super::{has_wal, is_cluster};
 use crate::{
     address::{Address, At, parse_at},
     cli::RecoverArgs,
-    commands::restore::request::scope_of,
 };
 use holdfast_core::{
     ErrorKind, Fault, Result, SnapshotId, SourceRef, UnixMillis,
     fault::{invalid, not_found},
     message,
 };
-use holdfast_driver_postgres::restore::WalJournal as _;
 use holdfast_drivers::position_of;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
     OfflineRepository, Snapshot,
     latest::{
-        Scope,
+        Loss,
         selection::{Flaw, Measure, Rule},
     },
 };
@@ -42,7 +40,16 @@ pub(super) struct Chosen {
 
 impl Chosen {
     /// The result of a restore that has otherwise succeeded.
-    pub fn verdict(&self, is_replay: bool) -> Result<()> {
+    pub fn verdict(&self, is_replay: bool, losses: &[&Loss]) -> Result<()> {
+        let describe = |loss: &&Loss| match loss.last_copy {
+            Some(id) => format!("{} (last copy: snapshot {id})", loss.describe()),
+            None => loss.describe(),
+        };
+        if let Some(items) = Loss::list(losses.iter().map(describe)).filter(|_| !self.is_named) {
+            let text = format!("snapshot {} lacks {}", self.id, holdfast_core::escape(&items));
+            return Err(Fault::new(ErrorKind::Partial, text)
+                .with_hint("recover that data from its last copy, with --path"));
+        }
         self.partial.filter(|_| !is_replay).map_or(Ok(()), |newer| {
             let text = format!("the partial snapshot {newer} has newer versions of some data");
             Err(Fault::new(ErrorKind::Partial, text).with_hint("name that snapshot to restore them"))
@@ -117,7 +124,7 @@ pub(super) async fn choose(
 fn measure_of(snapshot: &Snapshot) -> Measure {
     match snapshot.root().sealed.source_kind() {
         Some(kind) => holdfast_specs::snapshots(kind.as_str()).measure,
-        None if is_postgres(snapshot) => Measure::None,
+        None if is_cluster(snapshot) => Measure::None,
         None => Measure::Files,
     }
 }
@@ -130,9 +137,11 @@ pub(super) async fn set_target(
     chosen: &Chosen,
 ) -> Result<()> {
     let is_whole = args.files.is_whole();
-    let is_cluster = is_whole && is_postgres(snapshot);
+    let is_cluster = is_whole && is_cluster(snapshot);
     let has_stream = is_whole && !is_cluster && position_of(snapshot).await?.is_some();
     let target = &mut args.target;
+    // Without a controller, the original is presumably lost, and the administrator starts its replacement.
+    target.keeps_address = !target.start;
     if !is_cluster && !has_stream && !chosen.is_named {
         // The time has only selected the snapshot.
         target.at = None;
@@ -146,11 +155,7 @@ pub(super) async fn set_target(
         repository.read_journal(snapshot).await?;
     }
     if !has_target {
-        target.latest = has_stream || (is_cluster && repository.journal(snapshot).has_wal());
+        target.latest = has_stream || (is_cluster && has_wal(repository, snapshot));
     }
     Ok(())
-}
-
-pub(super) fn scope(args: &RecoverArgs) -> Scope {
-    scope_of(&args.files, &args.server, &args.git, &args.kubernetes)
 }

@@ -90,6 +90,11 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
 }
 
 impl Request<'_> {
+    /// The items that the options select.
+    pub(in super::super) fn scope(&self) -> holdfast_restore::latest::Scope {
+        super::request::scope_of(self.files, self.server, self.git, self.kubernetes)
+    }
+
     /// Adds the commands to replay after the snapshot.
     pub(in super::super) fn replaying(self, replay: Option<StreamReplay>) -> Self {
         Self { replay, ..self }

@@ -8,7 +8,7 @@ use crate::{
     output::{self, short_time},
 };
 use holdfast_client::restore::{OlderVersion, older_versions};
-use holdfast_core::{ErrorKind, Fault, Result, escape, message};
+use holdfast_core::{ErrorKind, Fault, Result, escape, fault::conflict, message};
 
 pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
     let request = request::from_args(address.clone(), args);
@@ -27,6 +27,18 @@ pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
         };
     }
     // In place, the application would see the damaged version for a while.
+    if let Some(version) = versions.iter().find(|version| version.replaces_damage)
+        && args.files.overwrites()
+    {
+        let (source, item) = (&address.source, escape(&version.item));
+        let text = format!(
+            "the newest copy of {item} is damaged or doubtful, and snapshot {} has an intact one; nothing was restored",
+            version.snapshot.id
+        );
+        return Err(conflict(text).with_hint(format!(
+            "restore to a new directory, select files with --path, or name a snapshot of `holdfastctl get snapshots {source}`"
+        )));
+    }
     if versions.is_empty() || args.files.in_place {
         return run_one(cluster, address, args).await?.verdict();
     }

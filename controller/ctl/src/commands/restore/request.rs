@@ -30,7 +30,7 @@ pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest 
 }
 
 /// The items that the options select.
-pub(crate) fn scope_of(
+pub(super) fn scope_of(
     files: &FileOptions,
     server: &ServerArgs,
     git: &GitArgs,

@@ -35,7 +35,14 @@ pub(super) async fn refuse_ended(cluster: &Cluster, address: &Address, args: &Re
     let target = &args.target;
     let names_time = target.at.as_deref().is_some_and(|text| text != "latest");
     let names_position = target.xid.is_some() || target.lsn.is_some() || target.name.is_some();
-    if address.at != At::Latest || names_time || names_position || args.before.is_some() {
+    if names_time || names_position || args.before.is_some() {
+        return Ok(());
+    }
+    refuse_latest_of_ended(cluster, address).await
+}
+
+pub(crate) async fn refuse_latest_of_ended(cluster: &Cluster, address: &Address) -> Result<()> {
+    if address.at != At::Latest {
         return Ok(());
     }
     let source = &address.source;

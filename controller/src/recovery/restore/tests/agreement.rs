@@ -115,7 +115,14 @@ proptest! {
         let by_controller = |is_preview| {
             let step = from_value(json!({"source": source, "agent": "b", "to": "/srv"})).unwrap();
             let goal = Goal { at, is_preview, ..Goal::default() };
-            let resolved = resolve(&fixture.kv, &TailSpans::default(), &step, goal, NOW, UnixMillis::MAX).ok()?;
+            let resolved = match resolve(&fixture.kv, &TailSpans::default(), &step, goal, NOW, UnixMillis::MAX) {
+                // Known damage is refused after the selection, and the refusal names the snapshot.
+                Err(Error::Refused(refusal)) if refusal.text.contains("had findings") => {
+                    let is_named = |found: &&Snapshot| refusal.text.contains(&format!("snapshot {} of", found.id));
+                    return Some((snapshots.iter().find(is_named)?.id.0[0], refusal.text));
+                }
+                other => other.ok()?,
+            };
             Some((resolved.jobs[0].point.snapshot.0[0], resolved.warnings.join("\n")))
         };
         let by_client = |rule| {

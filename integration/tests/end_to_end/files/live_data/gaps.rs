@@ -155,11 +155,11 @@ fn success_means_complete_data() {
                 .text(),
             round.to_string()
         );
-        let _ = ctl(
+        let one = ctl(
             &cluster,
             &restore("one", &format!("--path {}", database.display())),
-        )
-        .ok();
+        );
+        assert!([0, PARTIAL].contains(&one.code), "{one:?}");
         assert_eq!(
             sql(
                 &restored_root(&target("one"), &database),

@@ -171,3 +171,24 @@ fn a_source_continues_after_a_major_upgrade() {
         assert_eq!(copy.number("SELECT count(*) FROM t"), rows, "{name}");
     }
 }
+
+#[test]
+fn files_are_not_restored_over_a_running_server() {
+    let host = Host::join("");
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.start();
+    let _ = host.protect(&selector(&server)).ok();
+    let data = server.data().display().to_string();
+    let _ = host.protect(&format!("files {data}")).ok();
+    server.execute("CREATE TABLE t AS SELECT 1 AS i; CHECKPOINT");
+    let refused = host.ctl(&format!(
+        "restore db1/files --in-place --yes --to {data} --strip-prefix {data}"
+    ));
+    assert!(
+        refused.code != 0 && refused.stderr.contains("running database server"),
+        "{refused:?}"
+    );
+    server.stop();
+    server.start();
+    assert_eq!(server.number("SELECT count(*) FROM t"), 1);
+}

@@ -49,7 +49,7 @@ pub(super) async fn uncovered(context: &JobContext, selection: &Selection) -> Ve
 }
 
 async fn find(context: &JobContext, links: Vec<PathBuf>) -> Result<Targets> {
-    let host = HostSources::of_job(context).await?;
+    let host = context.host_sources().await?;
     blocking(move || {
         let first = links[0].display().to_string();
         // A target can be on an unresponsive file system.

@@ -5,8 +5,7 @@ use holdfast_engine::{
     blocking::blocking,
     detect::{self, Database, find_database},
     engine::Outcome,
-    selection::{Selection, is_system_path},
-    setup::coverage::HostSources,
+    selection::Selection,
     sources::{hooks::section_of, writer::SnapshotWriter},
 };
 use holdfast_job::gap::{Cause, Gap};
@@ -16,6 +15,9 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+/// The mounts below these directories belong to the operating system.
+const SYSTEM_DIRS: [&str; 7] = ["/boot", "/dev", "/efi", "/proc", "/run", "/snap", "/sys"];
 
 /// Returns the selection to read: that in the source's file system snapshots, if its hooks create any.
 pub(super) async fn redirected(
@@ -45,7 +47,7 @@ pub(super) async fn add_server_gaps(writer: &SnapshotWriter<'_>, outcome: &mut O
     if dirs.is_empty() {
         return Ok(());
     }
-    let host = HostSources::of_job(context).await?;
+    let host = context.host_sources().await?;
     let gaps = blocking(move || {
         let protected = host.protected_servers();
         let is_protected = |dir: &Path| dir.canonicalize().is_ok_and(|real| protected.contains(&real));
@@ -77,17 +79,21 @@ fn server_gap(dir: &Path, is_busy: bool) -> Option<Gap> {
 /// Adds a gap for each skipped mount that may hold data, unless another source covers it.
 pub(super) async fn add_mount_gaps(writer: &SnapshotWriter<'_>, outcome: &mut Outcome) -> Result<()> {
     let mut points = paths(std::mem::take(&mut outcome.remote_mounts));
-    points.retain(|point| !is_system_path(point));
+    points.retain(|point| {
+        !SYSTEM_DIRS.iter().any(|dir| point.starts_with(dir)) || point.starts_with("/run/media")
+    });
     if points.is_empty() {
         return Ok(());
     }
-    let host = HostSources::of_job(writer.context).await?;
+    let host = writer.context.host_sources().await?;
     let uncovered = blocking(move || {
         let (roots, mounts) = (host.roots(&mut Vec::new()), detect::mounts_of("self"));
         points.retain(|point| {
-            !roots
-                .iter()
-                .any(|root| root.includes(point, &mounts) && (root.stores)(point))
+            // The mount itself is not accessed, because its server may be offline.
+            let parent = point.parent().and_then(|parent| parent.canonicalize().ok());
+            let real =
+                (parent.zip(point.file_name())).map_or_else(|| point.clone(), |(dir, name)| dir.join(name));
+            !(roots.iter()).any(|root| root.includes(&real, &mounts) && (root.stores)(&real))
         });
         Ok(points)
     });

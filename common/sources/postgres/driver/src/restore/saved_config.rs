@@ -66,7 +66,7 @@ pub struct SavedConfig {
 
 impl SavedConfig {
     /// Whether a snapshot has the complete configuration of a cluster that was in `dir`.
-    pub fn is_complete_for(opener: &mut BlobOpener, snapshot: &Snapshot, dir: &Path) -> Result<bool> {
+    pub(crate) fn is_complete_for(opener: &mut BlobOpener, snapshot: &Snapshot, dir: &Path) -> Result<bool> {
         let saved = Self::read(opener, snapshot)?;
         Ok(saved.is_some_and(|saved| saved.paths.data_directory == dir && saved.unread.is_empty()))
     }

@@ -83,7 +83,7 @@ impl ConfigWriter<'_> {
         )
         .map_err(invalid_settings)?;
         self.note_isolation(&adjustments.isolation);
-        if self.role != ServerRole::Copy && is_primary {
+        if !self.role.is_copy() && is_primary {
             if config.is_of_patroni() {
                 config.leave_overrides_to_patroni(&before)?;
                 self.note(

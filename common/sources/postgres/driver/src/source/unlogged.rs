@@ -11,9 +11,9 @@ use holdfast_policy::items::database_item;
 use holdfast_restore::list_first;
 use std::time::Duration;
 
-/// Lists the unlogged tables of one database, without locking them. An extension refills its own.
+/// Lists the unlogged tables and sequences of one database, without locking them. An extension refills its own.
 pub const TABLES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-    WHERE relkind = 'r' AND relpersistence = 'u' AND NOT EXISTS (SELECT FROM pg_depend \
+    WHERE relkind IN ('r', 'S') AND relpersistence = 'u' AND NOT EXISTS (SELECT FROM pg_depend \
     WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') ORDER BY 1 LIMIT 1000";
 /// Maximum number of tables that a message names.
 pub const LISTED_MAX: usize = 5;

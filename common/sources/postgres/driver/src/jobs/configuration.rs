@@ -1,17 +1,13 @@
 //! Gives the service of a recovered PostgreSQL cluster the configuration of the original, in a recovery plan.
 
-use super::host::data::{install, server_of};
+use super::cluster;
+use crate::restore::{Backup, SavedConfig, service::PackagedService};
 use holdfast_core::{Result, SourceRef, fault};
-use holdfast_driver_postgres::{
-    KIND,
-    jobs::cluster,
-    restore::{Backup, SavedConfig},
-};
 use holdfast_engine::{
     blocking::blocking,
     job_context::JobContext,
     restore_job::{self, allowed_targets, check_target},
-    setup::server::SettingsFile,
+    setup::server::{ServerSetup as _, SettingsFile},
 };
 use holdfast_proto::v1::ClusterRestoreSpec;
 use holdfast_restore::Snapshot;
@@ -19,19 +15,18 @@ use std::path::{Path, PathBuf};
 
 /// The files to install for a restore into the original's directory on another host. Fails if this host's service would
 /// start the cluster with other settings, and the host does not allow replacing them.
-pub(crate) async fn needed(
+pub async fn needed(
     context: &JobContext,
     snapshot: &Snapshot,
     spec: &ClusterRestoreSpec,
 ) -> Result<Vec<SettingsFile>> {
-    let is_other_host = snapshot.root().clear.source.agent != context.state.membership.name;
-    let Some(server) = server_of(KIND).filter(|_| is_other_host) else {
+    if snapshot.root().clear.source.agent == context.state.membership.name {
         return Ok(Vec::new());
-    };
+    }
     let (owned, target) = (snapshot.clone(), PathBuf::from(&spec.target));
     let reading = snapshot.reader().blocking(move |opener| {
         let is_original = SavedConfig::is_complete_for(opener, &owned, &target)?;
-        Ok(is_original.then(|| server.settings(&owned, opener, &|_| false)))
+        Ok(is_original.then(|| PackagedService.settings(&owned, opener, &|_| false)))
     });
     let files = reading.await?.transpose()?.unwrap_or_default().files;
     // Without any of these files, this host has no service for the cluster.
@@ -53,7 +48,7 @@ pub(crate) async fn needed(
 }
 
 /// Installs those files, if the restore can start. Returns a note for each file that was replaced.
-pub(crate) async fn prepare(
+pub async fn prepare(
     context: &JobContext,
     source: &SourceRef,
     spec: &ClusterRestoreSpec,
@@ -84,7 +79,7 @@ pub(crate) async fn prepare(
                     "{path} now has the original's settings; its former content is in {saved}"
                 ));
             }
-            install(file)?;
+            file.install()?;
         }
         Ok(notes)
     })

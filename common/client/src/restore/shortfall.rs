@@ -3,16 +3,11 @@
 use crate::{
     address::{Address, At},
     cluster::Cluster,
-    latest::{self, Purpose},
+    latest::{self, gaps},
     losses,
-    rows::SnapshotRow,
 };
 use holdfast_core::{ErrorKind, Fault, Result, SnapshotId};
-use holdfast_job::gap::Gap;
-use holdfast_restore::latest::{
-    Scope,
-    selection::gaps::{self, Evidence, Gaps},
-};
+use holdfast_restore::latest::{Scope, selection::gaps::Gaps};
 
 /// How the data of a restore falls short of the source's.
 #[derive(Debug, Clone)]
@@ -34,7 +29,6 @@ impl Shortfall {
     ) -> Result<Self> {
         let mut all = cluster.snapshots(Some(&address.source), false).await?;
         all.iter_mut().for_each(|row| losses::narrow(row, scope));
-        let is_wanted = |gap: &Gap| gaps::is_within(gap, scope);
         let mut newer = all.iter().take_while(|row| row.id != snapshot);
         let skipped = newer.find(|row| {
             let is_eligible = row.is_visible() && latest::matches_address(row, address.at);
@@ -42,7 +36,7 @@ impl Shortfall {
         });
         let is_selected = !is_replay && !matches!(address.at, At::Snapshot(_));
         Ok(Self {
-            gaps: Gaps::of(&address.source, snapshot, &evidence(&all), is_wanted),
+            gaps: gaps::within(&address.source, snapshot, &all, scope),
             skipped: skipped.filter(|_| is_selected).map(|row| row.id),
         })
     }
@@ -61,30 +55,4 @@ impl Shortfall {
             "restore each item with --path, --volume, --namespace, --database or --repository, or name {source}@{newer}"
         )))
     }
-}
-
-/// The gaps that affect a restore of `scope` from `row`. `all` has the source's snapshots, newest first.
-pub(crate) fn within(row: &SnapshotRow, all: &[SnapshotRow], scope: &Scope) -> Gaps {
-    Gaps::of(&row.source, row.id, &evidence(all), |gap| {
-        gaps::is_within(gap, scope)
-    })
-}
-
-/// Describes the damage in `row` as the predicate of a sentence.
-pub(crate) fn describe_damage(row: &SnapshotRow, all: &[SnapshotRow]) -> Option<String> {
-    Gaps::damage(&row.source, row.id, &evidence(all)).predicate()
-}
-
-/// Names the last snapshot before `row` against which nothing is known.
-pub(crate) fn describe_last_intact(row: &SnapshotRow, all: &[SnapshotRow]) -> String {
-    gaps::describe_copy(&row.source, gaps::last_intact_before(&evidence(all), row.id))
-}
-
-fn evidence(all: &[SnapshotRow]) -> Vec<Evidence> {
-    let convert = |row: &SnapshotRow| {
-        let candidate = latest::candidate(row, Purpose::Restore);
-        let is_examined = (row.last_test.as_ref()).is_some_and(|test| test.verdict != "failed");
-        Evidence::new(row.id, &candidate, row.gaps.clone(), is_examined)
-    };
-    all.iter().filter(|row| row.is_visible()).map(convert).collect()
 }
