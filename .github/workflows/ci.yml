@@ -20,7 +20,7 @@ jobs:
       matrix:
         shard: [1, 2, 3, 4]
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 1g
       # The agent does not trust the holes that the container's overlay file system reports in new files.
       volumes:
@@ -35,7 +35,7 @@ jobs:
           init-shell: none
       - uses: actions/setup-node@v7
         with:
-          node-version: 22
+          node-version: 26
       - run: ./integration/run.sh --all --strict --shard ${{ matrix.shard }}/${{ strategy.job-total }}
       - if: matrix.shard == 1
         run: ./integration/run.sh --strict

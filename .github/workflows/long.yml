@@ -18,7 +18,7 @@ jobs:
       matrix:
         shard: [1, 2, 3, 4, 5, 6]
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Podman cannot enable cgroup controllers in a private cgroup namespace whose root has processes.
       options: --privileged --init --shm-size 1g --cgroupns host
       # Podman's storage and the tests of sparse files cannot use the container's own overlay file system.
@@ -36,7 +36,7 @@ jobs:
           init-shell: none
       - uses: actions/setup-node@v7
         with:
-          node-version: 22
+          node-version: 26
       - run: ./integration/run.sh --long --strict --shard ${{ matrix.shard }}/${{ strategy.job-total }}
         env:
           HOLDFAST_SEED: ${{ github.run_id }}

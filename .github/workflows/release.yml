@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 360
     container:
       # The programs link to the C library of this distribution. deploy/check-glibc.sh limits the version that they need.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Podman builds the image. It cannot enable cgroup controllers in a private cgroup namespace whose root has processes.
       options: --privileged --init --cgroupns host
       volumes:

@@ -11,6 +11,7 @@ use crate::{
 };
 use holdfast_core::UnixMillis;
 use holdfast_net::retry::Backoff;
+use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -274,7 +275,7 @@ impl Board {
 
 /// The current term, if this node is the leader.
 fn leader_term(catalog: &Catalog) -> Option<u64> {
-    let own_id = catalog.raft().metrics().borrow().id;
+    let own_id = catalog.raft().metrics().borrow_watched().id;
     catalog
         .leader()
         .filter(|(leader, _)| *leader == own_id)

@@ -27,12 +27,13 @@ impl PowerCut {
     /// Mounts `model` at the existing directory `at`.
     pub fn mount(model: Model, at: &Path) -> anyhow::Result<Self> {
         let model = Arc::new(Mutex::new(model));
-        let options = [
+        let mut config = fuser::Config::default();
+        config.mount_options = vec![
             fuser::MountOption::FSName("holdfast-powercut".into()),
             fuser::MountOption::NoSuid,
             fuser::MountOption::NoDev,
         ];
-        let session = fuser::spawn_mount2(adapter::Adapter::new(model.clone()), at, &options).with_context(|| {
+        let session = fuser::spawn_mount(adapter::Adapter::new(model.clone()), at, &config).with_context(|| {
             format!(
                 "mount a FUSE file system at {}: this needs /dev/fuse and either root or fusermount3 (Debian package fuse3)",
                 at.display()

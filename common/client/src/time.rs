@@ -2,7 +2,7 @@
 
 use holdfast_core::{Fault, Result, fault::invalid};
 use jiff::{
-    Span, Timestamp, Zoned,
+    Span, Timestamp, ZonedDateTime,
     civil::{Date, DateTime, Time},
     tz::{self, TimeZone},
 };
@@ -15,7 +15,7 @@ pub fn parse(text: &str) -> Result<Option<Timestamp>> {
 /// Like [`parse`]. `local` is the zone of `today` and `yesterday`, and decides between the meanings of an abbreviation.
 pub fn parse_in(text: &str, local: TimeZone) -> Result<Option<Timestamp>> {
     let now = Timestamp::try_from(holdfast_core::now()).unwrap_or_default();
-    parse_at(text, &now.to_zoned(local))
+    parse_at(text, &now.to_zoned_datetime(local))
 }
 
 /// Replaces a relative time with the instant that it means now, so that every later use gets the same one.
@@ -30,7 +30,7 @@ pub fn is_relative(text: &str) -> bool {
     (words.map(str::to_lowercase)).any(|word| matches!(&*word, "now" | "today" | "yesterday" | "ago"))
 }
 
-fn parse_at(text: &str, now: &Zoned) -> Result<Option<Timestamp>> {
+fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Option<Timestamp>> {
     let mut words: Vec<&str> = text.split_whitespace().collect();
     let first = words.first().map(|word| word.to_lowercase()).unwrap_or_default();
     let days_back = match &*first {
@@ -102,7 +102,7 @@ fn time_of_day(text: &str) -> Option<Time> {
 }
 
 /// Resolves a local time in the zone with this name or abbreviation.
-fn in_zone(text: &str, civil: DateTime, name: &str, now: &Zoned) -> Result<Timestamp> {
+fn in_zone(text: &str, civil: DateTime, name: &str, now: &ZonedDateTime) -> Result<Timestamp> {
     let abbreviated = |civil: DateTime, zone: &TimeZone| {
         let mut found = readings(civil, zone);
         found.retain(|time| time.strftime("%Z").to_string().eq_ignore_ascii_case(name));
@@ -130,8 +130,8 @@ fn in_zone(text: &str, civil: DateTime, name: &str, now: &Zoned) -> Result<Times
 }
 
 /// The instants at which the clocks of a zone show a time: none if they skip it, and two if they repeat it.
-fn readings(civil: DateTime, zone: &TimeZone) -> Vec<Zoned> {
-    let candidates = zone.to_ambiguous_zoned(civil);
+fn readings(civil: DateTime, zone: &TimeZone) -> Vec<ZonedDateTime> {
+    let candidates = zone.to_ambiguous_zoned_datetime(civil);
     let both = [candidates.clone().earlier(), candidates.later()];
     both.into_iter()
         .flatten()
@@ -139,8 +139,8 @@ fn readings(civil: DateTime, zone: &TimeZone) -> Vec<Zoned> {
         .collect()
 }
 
-fn one_of(text: &str, mut readings: Vec<Zoned>) -> Result<Timestamp> {
-    readings.sort_by_key(Zoned::timestamp);
+fn one_of(text: &str, mut readings: Vec<ZonedDateTime>) -> Result<Timestamp> {
+    readings.sort_by_key(ZonedDateTime::timestamp);
     readings.dedup_by_key(|time| time.timestamp());
     match &readings[..] {
         [only] => Ok(only.timestamp()),
@@ -170,7 +170,7 @@ fn lacks_zone(text: &str, civil: DateTime, local: &TimeZone) -> Fault {
     invalid(format!("{text:?} is ambiguous without a time zone")).with_hint(hint)
 }
 
-fn with_offset(time: &Zoned) -> String {
+fn with_offset(time: &ZonedDateTime) -> String {
     time.timestamp().display_with_offset(time.offset()).to_string()
 }
 
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Result<Option<String>> {
-        let now: Zoned = "2027-01-06T00:30:00[Europe/Berlin]".parse().unwrap();
+        let now: ZonedDateTime = "2027-01-06T00:30:00[Europe/Berlin]".parse().unwrap();
         Ok(parse_at(text, &now)?.map(|time| time.to_string()))
     }
 

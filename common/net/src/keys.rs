@@ -123,6 +123,7 @@ pub struct SealingKey(age::x25519::Identity);
 impl SealingKey {
     /// Generates a random key.
     pub fn generate() -> Self {
+        #[expect(deprecated, reason = "kits and tokens hold X25519 keys")]
         Self(age::x25519::Identity::generate())
     }
 
@@ -157,12 +158,15 @@ impl fmt::Debug for SealingKey {
     }
 }
 
+#[expect(deprecated, reason = "kits and tokens hold X25519 keys")]
+type X25519Recipient = age::x25519::Recipient;
+
 /// An age X25519 recipient (`age1…`): the public key that data is sealed to.
 #[derive(Clone)]
-pub struct SealingRecipient(age::x25519::Recipient);
+pub struct SealingRecipient(X25519Recipient);
 
 impl SealingRecipient {
-    pub(crate) fn age(&self) -> &age::x25519::Recipient {
+    pub(crate) fn age(&self) -> &X25519Recipient {
         &self.0
     }
 }

@@ -230,7 +230,7 @@ impl ProblemGroup<'_> {
 /// Formats a time in the local time zone, with the zone's abbreviation. Returns `None` for a time that is out of range,
 /// such as `u64::MAX`.
 fn date(millis: u64) -> Option<String> {
-    let date = timestamp(millis)?.to_zoned(jiff::tz::TimeZone::system());
+    let date = timestamp(millis)?.to_zoned_datetime(jiff::tz::TimeZone::system());
     Some(date.strftime("%Y-%m-%d %H:%M %Z").to_string())
 }
 

@@ -2,16 +2,16 @@
 
 use holdfast_core::UnixMillis;
 use jiff::{
-    Timestamp, Zoned,
+    Timestamp, ZonedDateTime,
     civil::DateTime,
     tz::{AmbiguousOffset, TimeZone},
 };
 
 /// Converts Unix milliseconds to local time, saturating at the end of the calendar.
-pub(crate) fn zoned(at: UnixMillis, zone: &TimeZone) -> Zoned {
+pub(crate) fn zoned(at: UnixMillis, zone: &TimeZone) -> ZonedDateTime {
     let at = i64::try_from(at).unwrap_or(i64::MAX);
     let time = Timestamp::from_millisecond(at).unwrap_or(Timestamp::MAX);
-    time.to_zoned(zone.clone())
+    time.to_zoned_datetime(zone.clone())
 }
 
 /// Returns the first instant at which the local time reaches or passes `time`. An event tied to a time of day therefore

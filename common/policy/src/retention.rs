@@ -9,7 +9,7 @@
 
 use crate::local_time::zoned;
 use holdfast_core::UnixMillis;
-use jiff::{Zoned, tz::TimeZone};
+use jiff::{ZonedDateTime, tz::TimeZone};
 use std::{
     collections::{HashMap, hash_map::Entry},
     time::Duration,
@@ -155,7 +155,7 @@ pub fn retention_reasons(
     }
 
     // The periodic rules, `hourly` to `yearly`, work in local time.
-    let times: Vec<Zoned> = newest_first
+    let times: Vec<ZonedDateTime> = newest_first
         .iter()
         .map(|snapshot| zoned(snapshot.at, zone))
         .collect();
@@ -221,7 +221,7 @@ fn age(newest: &RetentionCandidate, snapshot: &RetentionCandidate) -> u64 {
 /// newest ones.
 fn retained_by_period_rule(
     newest_first: &[RetentionCandidate],
-    times: &[Zoned],
+    times: &[ZonedDateTime],
     count: u32,
     rule: Reason,
 ) -> Vec<usize> {
@@ -263,7 +263,7 @@ fn retained_by_period_rule(
 
 /// Returns the index of each period's last complete snapshot, or of its last snapshot if none is complete. The newest
 /// period comes first.
-fn last_of_periods(newest_first: &[RetentionCandidate], times: &[Zoned], rule: Reason) -> Vec<usize> {
+fn last_of_periods(newest_first: &[RetentionCandidate], times: &[ZonedDateTime], rule: Reason) -> Vec<usize> {
     let mut last: Vec<usize> = Vec::new();
     let mut rank_by_period = HashMap::new();
     for (index, time) in times.iter().enumerate() {
@@ -285,7 +285,7 @@ fn last_of_periods(newest_first: &[RetentionCandidate], times: &[Zoned], rule: R
 
 /// Returns a key that identifies the period containing `time`. An hour that repeats after a clock change counts as two
 /// periods.
-fn period_key(time: &Zoned, rule: Reason) -> (i16, i16, i32) {
+fn period_key(time: &ZonedDateTime, rule: Reason) -> (i16, i16, i32) {
     match rule {
         Reason::Hourly => (
             time.year(),

@@ -211,7 +211,7 @@ fn next_local_match(cron: &Cron, zone: &TimeZone, after: UnixMillis) -> Option<U
 
 /// Returns the next matching date and time, ignoring clock changes.
 fn next_date(cron: &Cron, after: DateTime, inclusive: bool) -> Option<DateTime> {
-    let after = after.to_zoned(TimeZone::UTC).ok()?;
+    let after = after.to_zoned_datetime(TimeZone::UTC).ok()?;
     let next = cron.find_next_occurrence(&after, inclusive).ok()?;
     Some(next.datetime())
 }

@@ -59,10 +59,16 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jiff::Zoned;
+    use jiff::ZonedDateTime;
 
     fn at(text: &str) -> UnixMillis {
-        u64::try_from(text.parse::<Zoned>().unwrap().timestamp().as_millisecond()).unwrap()
+        u64::try_from(
+            text.parse::<ZonedDateTime>()
+                .unwrap()
+                .timestamp()
+                .as_millisecond(),
+        )
+        .unwrap()
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Mounts and unmounts FUSE file systems: directly as root, and through `fusermount3` as any other user.
 
 use crate::{RestoreError, Result, Snapshot, error::io_error};
-use fuser::{Filesystem, MountOption, Session, SessionACL};
+use fuser::{Config, Filesystem, MountOption, Session, SessionACL};
 use holdfast_core::{ErrorKind, Fault};
 use rustix::{
     fs::{self, Mode, OFlags},
@@ -25,6 +25,7 @@ use std::{
 const DEVICE: &str = "/dev/fuse";
 /// The source of the mounts in the output of `mount` and `df`.
 const SOURCE_NAME: &str = "holdfast";
+pub(crate) const ROOT_INODE: u64 = fuser::INodeNo::ROOT.0;
 pub const FUSE_SUPER_MAGIC: fs::FsWord = 0x6573_5546;
 /// Interval between reports that a mounted snapshot is still in use. The controllers retain it for a day.
 pub const MARK_INTERVAL: Duration = Duration::from_secs(3600);
@@ -46,7 +47,7 @@ pub struct Mount {
 impl Mount {
     /// Mounts a file system over the directory `dir`, whose resolved path is `path`.
     pub(crate) fn new(
-        filesystem: impl Filesystem + Send + 'static,
+        filesystem: impl Filesystem,
         dir: BorrowedFd<'_>,
         path: &Path,
         access: Access,
@@ -54,14 +55,17 @@ impl Mount {
         let session = if geteuid().is_root() {
             mount_as_root(filesystem, dir, access)
         } else {
-            let mut options = vec![MountOption::FSName(SOURCE_NAME.into())];
+            let mut config = Config::default();
+            let options = &mut config.mount_options;
+            options.push(MountOption::FSName(SOURCE_NAME.into()));
             options.extend(access.is_read_only.then_some(MountOption::RO));
             if access.is_shared {
-                options.extend([MountOption::AllowOther, MountOption::DefaultPermissions]);
+                options.push(MountOption::DefaultPermissions);
+                config.acl = SessionACL::All;
             }
-            Session::new(filesystem, path, &options)
+            Session::new(filesystem, path, &config)
         };
-        let mut session = session.map_err(|error| {
+        let session = session.map_err(|error| {
             refusal(
                 ErrorKind::Unsupported,
                 format!("cannot mount a FUSE file system: {}", error.to_string().trim()),
@@ -119,7 +123,7 @@ fn mount_as_root<F: Filesystem>(
     flags.set(MountFlags::RDONLY, access.is_read_only);
     let target = format!("/proc/self/fd/{}", dir.as_raw_fd());
     rustix::mount::mount(SOURCE_NAME, target, "fuse", flags, options.as_c_str())?;
-    Ok(Session::from_fd(filesystem, device, acl))
+    Session::from_fd(filesystem, device, acl, Config::default())
 }
 
 /// Removes the FUSE mount at `path`, even if it is in use.

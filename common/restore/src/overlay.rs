@@ -18,6 +18,7 @@ mod fill;
 mod nodes;
 mod operations;
 mod page_map;
+mod replies;
 
 pub use deferred_file::{DeferredFile, Pages};
 pub use operations::{Arrival, Extras, Overlay};

@@ -477,10 +477,13 @@ fn sled_error(error: sled::Error) -> Error {
 }
 
 /// The ID of a log entry.
-pub type LogId = openraft::LogId<u64>;
+pub type LogId = openraft::LogId<LeaderId>;
+
+/// A term and the node that leads it.
+pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 
 /// The cluster's membership, and the ID of the entry that set it.
-pub type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
+pub type Membership = openraft::StoredMembership<LeaderId, openraft::Membership<u64, openraft::BasicNode>>;
 
 #[cfg(test)]
 mod tests;

@@ -42,6 +42,7 @@ use crate::{
 use holdfast_core::{Clock as _, Generation, Name, SourceRef, SystemClock, UnixMillis, unix_millis};
 use holdfast_net::pki::{HostNames, ends_at};
 use holdfast_store::Store;
+use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -305,7 +306,7 @@ impl LocalMember {
         self.catalog
             .raft()
             .server_metrics()
-            .borrow()
+            .borrow_watched()
             .membership_config
             .membership()
             .get_joint_config()
@@ -479,7 +480,7 @@ impl LocalMember {
             last_log,
             last_applied,
             ..
-        } = *self.catalog.raft().data_metrics().borrow();
+        } = *self.catalog.raft().data_metrics().borrow_watched();
         let confirmed_index = self.leadership().and_then(|known| known.confirmed_index);
         let copy = self.copy.state.lock().clone();
         let migration = self.bucket().progress();

@@ -34,7 +34,7 @@ use crate::{
 use directory::PEER_KEY_FILE;
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, Name, SystemClock};
 use holdfast_net::address::with_port;
-use openraft::{BasicNode, ChangeMembers};
+use openraft::{BasicNode, ChangeMembers, async_runtime::WatchReceiver as _};
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
 use std::{
@@ -356,7 +356,7 @@ impl LocalMember {
     /// Makes Raft's membership match a roster.
     async fn align_membership(&self, roster: &Roster) -> Result<()> {
         let raft = self.catalog.raft();
-        let metrics = raft.metrics().borrow().clone();
+        let metrics = raft.metrics().borrow_watched().clone();
         let current = metrics.membership_config.membership();
         let peers = roster.members.iter().map(|member| &member.peer);
         let added: BTreeMap<_, _> = peers

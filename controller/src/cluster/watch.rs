@@ -20,6 +20,7 @@ use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::retry::jittered;
 use holdfast_policy::StoreDocument;
 use holdfast_store::MARKER;
+use openraft::{ReadPolicy, async_runtime::WatchReceiver as _};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -113,9 +114,14 @@ pub(super) async fn confirm_leadership(member: Arc<LocalMember>) {
                 .filter(|known| known.term == term)
                 .or(Some(elected));
         }
-        if let Ok(Ok(read)) = timeout(STALL_TIMEOUT, member.catalog.raft().ensure_linearizable()).await {
+        if let Ok(Ok(read)) = timeout(
+            STALL_TIMEOUT,
+            member.catalog.raft().ensure_linearizable(ReadPolicy::ReadIndex),
+        )
+        .await
+        {
             member.state.lock().leadership = Some(Leadership {
-                confirmed_index: read.map(|id| id.index),
+                confirmed_index: Some(read.index()),
                 ..elected
             });
         }
@@ -152,7 +158,7 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
         }
         // A changed vote means that another member may be winning an election, which the reports do not show yet. Wait
         // one turn.
-        let vote = member.catalog.raft().server_metrics().borrow().vote;
+        let vote = member.catalog.raft().server_metrics().borrow_watched().vote;
         if last_vote.replace(vote) != Some(vote) {
             not_before = not_before.max(Instant::now() + TURN);
         }
@@ -171,7 +177,7 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
             .is_some_and(|(since, delay)| not_before.max(since + delay) <= Instant::now())
         {
             tracing::info!("no leader; starting an election");
-            if member.catalog.raft().trigger().elect().await.is_err() {
+            if member.catalog.raft().trigger().elect(false).await.is_err() {
                 return;
             }
             not_before = Instant::now() + jittered(TURN * 2);

@@ -101,7 +101,7 @@ fn choose(members: &[Observed], prefers_standby: bool) -> Option<usize> {
     let standby = members.iter().position(|other| other.is_current(member));
     standby
         .filter(|_| prefers_standby && member.is_streaming)
-        .or(Some(best).filter(|_| !is_contested(member, members)))
+        .or((!is_contested(member, members)).then_some(best))
 }
 
 fn timeline_of(member: &Observed) -> u32 {

@@ -8,7 +8,7 @@ use holdfast_engine::engine::{Keep, RecordCache};
 use holdfast_controller::{
     catalog::{
         Actor, Command, Proposal, dump, kv, model,
-        store::{Applied, CatalogStore, LogId},
+        store::{Applied, CatalogStore, LeaderId, LogId},
     },
     index::rows::{self, Row},
     raft::frame,
@@ -228,7 +228,7 @@ fn records() -> Fallible {
         },
     )?;
     record(3, "applied", &Applied::default())?;
-    record(4, "log-id", &Some(LogId::default()))?;
+    record(4, "log-id", &Some(LogId::new(LeaderId { term: 0, node_id: 0 }, 0)))?;
     record(6, "meta", &meta())?;
     record(
         7,

@@ -51,7 +51,7 @@ pub fn make(spec: Spec, path: &Path) -> anyhow::Result<()> {
         let first = batch * BATCH;
         let count = BATCH.min(spec.pages - first);
         buffer.resize(count as usize * PAGE, 0);
-        for (offset, page) in buffer.chunks_exact_mut(PAGE).enumerate() {
+        for (offset, page) in buffer.as_chunks_mut::<PAGE>().0.iter_mut().enumerate() {
             fill_page(spec, first + offset as u64, 0, page);
         }
         file.write_all_at(buffer, first * PAGE as u64)

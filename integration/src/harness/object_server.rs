@@ -229,7 +229,7 @@ impl ObjectServer {
                 let mut rng = rng.lock().unwrap();
                 let inject = rng.below(3) == 0
                     && faults
-                        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
+                        .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
                         .is_ok();
                 inject.then(|| FAULTS[rng.index(FAULTS.len())])
             };

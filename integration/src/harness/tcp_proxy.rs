@@ -58,7 +58,7 @@ impl TcpProxy {
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (countdown, order) = (&state.until_refusal, Ordering::Relaxed);
-                if countdown.fetch_update(order, order, |left| left.checked_sub(1)) == Ok(1)
+                if countdown.try_update(order, order, |left| left.checked_sub(1)) == Ok(1)
                     || state.refuses_all.load(order)
                 {
                     continue;

@@ -2,8 +2,9 @@
 
 use super::model::{Content, Inode, Model};
 use fuser::{
-    FileAttr, FileType, Filesystem, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
+    FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, TimeOrNow, WriteFlags,
 };
 use rustix::io::Errno;
 use std::{
@@ -20,10 +21,6 @@ const TTL: Duration = Duration::from_secs(1);
 const BLOCK: u32 = 4096;
 /// Number of blocks that `statfs` reports: enough to satisfy any free-space reserve.
 const BLOCKS: u64 = 1 << 24;
-/// The `renameat2` flag that fails if the new name exists. All other flags are rejected.
-const RENAME_NOREPLACE: u32 = 1;
-const FALLOC_KEEP_SIZE: i32 = 1;
-const FALLOC_PUNCH_HOLE: i32 = 2;
 
 #[derive(Debug)]
 pub(super) struct Adapter {
@@ -46,20 +43,14 @@ impl Adapter {
 
     fn create_inode(
         &self,
-        request: &Request<'_>,
+        owner: Owner,
         parent: u64,
         name: &OsStr,
         content: Content,
-        mode: u32,
+        mode: Mode,
     ) -> Result<FileAttr> {
         let mut model = self.lock_if_powered()?;
-        let ino = model.create(
-            parent,
-            name,
-            content,
-            mode & 0o7777,
-            (request.uid(), request.gid()),
-        )?;
+        let ino = model.create(parent, name, content, mode.bits().into(), (owner.uid, owner.gid))?;
         model.get_mut(ino)?.mtime_ns = now_ns();
         Ok(attr(ino, model.get(ino)?))
     }
@@ -71,14 +62,14 @@ impl Adapter {
     fn reply_empty(result: Result<()>, reply: ReplyEmpty) {
         match result {
             Ok(()) => reply.ok(),
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
     fn reply_entry(result: Result<FileAttr>, reply: ReplyEntry) {
         match result {
-            Ok(attr) => reply.entry(&TTL, &attr, 0),
-            Err(e) => reply.error(e.raw_os_error()),
+            Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
@@ -95,6 +86,10 @@ fn now_ns() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |time| time.as_nanos() as u64)
+}
+
+fn errno(error: Errno) -> fuser::Errno {
+    fuser::Errno::from_i32(error.raw_os_error())
 }
 
 fn new_file() -> Content {
@@ -128,7 +123,7 @@ fn attr(ino: u64, inode: &Inode) -> FileAttr {
     };
     let time = UNIX_EPOCH + Duration::from_nanos(inode.mtime_ns);
     FileAttr {
-        ino,
+        ino: INodeNo(ino),
         size,
         blocks: size.div_ceil(512),
         atime: time,
@@ -147,7 +142,7 @@ fn attr(ino: u64, inode: &Inode) -> FileAttr {
 }
 
 impl Filesystem for Adapter {
-    fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEntry) {
         let found = self.lock_if_powered().and_then(|model| {
             let ino = model.lookup(parent, name)?;
             Ok(attr(ino, model.get(ino)?))
@@ -155,40 +150,31 @@ impl Filesystem for Adapter {
         Self::reply_entry(found, reply);
     }
 
-    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+    fn getattr(&self, _: &Request, INodeNo(ino): INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.attr(ino) {
             Ok(attr) => reply.attr(&TTL, &attr),
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
     fn setattr(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<u64>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<u32>,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         let changed = self.lock_if_powered().and_then(|mut model| {
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 model.set_len(ino, size as usize)?;
             }
             let inode = model.get_mut(ino)?;
-            inode.mode = mode.unwrap_or(inode.mode);
-            inode.uid = uid.unwrap_or(inode.uid);
-            inode.gid = gid.unwrap_or(inode.gid);
-            match mtime {
+            inode.mode = changes.mode.map_or(inode.mode, |mode| mode.bits().into());
+            inode.uid = changes.uid.unwrap_or(inode.uid);
+            inode.gid = changes.gid.unwrap_or(inode.gid);
+            match changes.mtime {
                 Some(TimeOrNow::SpecificTime(time)) => {
                     inode.mtime_ns = time
                         .duration_since(UNIX_EPOCH)
@@ -201,11 +187,11 @@ impl Filesystem for Adapter {
         });
         match changed {
             Ok(attr) => reply.attr(&TTL, &attr),
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
-    fn readlink(&mut self, _: &Request<'_>, ino: u64, reply: ReplyData) {
+    fn readlink(&self, _: &Request, INodeNo(ino): INodeNo, reply: ReplyData) {
         let target = self
             .lock_if_powered()
             .and_then(|model| match &model.get(ino)?.content {
@@ -214,48 +200,65 @@ impl Filesystem for Adapter {
             });
         match target {
             Ok(target) => reply.data(target.as_bytes()),
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
     fn mkdir(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _: Mode,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        Self::reply_entry(self.create_inode(request, parent, name, new_dir(), mode), reply);
+        Self::reply_entry(self.create_inode(owner, parent, name, new_dir(), mode), reply);
     }
 
     fn mknod(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        mode: u32,
+        _: FileType,
+        mode: Mode,
+        _: Mode,
         _: u32,
-        _: u32,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        Self::reply_entry(self.create_inode(request, parent, name, new_file(), mode), reply);
+        Self::reply_entry(self.create_inode(owner, parent, name, new_file(), mode), reply);
     }
 
     fn symlink(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
         target: &Path,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let content = Content::Link(target.as_os_str().to_os_string());
-        Self::reply_entry(self.create_inode(request, parent, name, content, 0o777), reply);
+        Self::reply_entry(
+            self.create_inode(owner, parent, name, content, Mode::from_bits_truncate(0o777)),
+            reply,
+        );
     }
 
-    fn link(&mut self, _: &Request<'_>, ino: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
+    fn link(
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        INodeNo(parent): INodeNo,
+        name: &OsStr,
+        reply: ReplyEntry,
+    ) {
         let linked = self.lock_if_powered().and_then(|mut model| {
             model.link(ino, parent, name)?;
             Ok(attr(ino, model.get(ino)?))
@@ -264,22 +267,25 @@ impl Filesystem for Adapter {
     }
 
     fn create(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        match self.create_inode(request, parent, name, new_file(), mode) {
-            Ok(attr) => reply.created(&TTL, &attr, 0, 0, 0),
-            Err(e) => reply.error(e.raw_os_error()),
+        match self.create_inode(owner, parent, name, new_file(), mode) {
+            Ok(attr) => reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::empty()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
-    fn unlink(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEmpty) {
         Self::reply_empty(
             self.lock_if_powered()
                 .and_then(|mut model| model.remove(parent, name, false)),
@@ -287,7 +293,7 @@ impl Filesystem for Adapter {
         );
     }
 
-    fn rmdir(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEmpty) {
         Self::reply_empty(
             self.lock_if_powered()
                 .and_then(|mut model| model.remove(parent, name, true)),
@@ -296,44 +302,45 @@ impl Filesystem for Adapter {
     }
 
     fn rename(
-        &mut self,
-        _: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        new_parent: u64,
+        INodeNo(new_parent): INodeNo,
         new_name: &OsStr,
-        flags: u32,
+        flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        if flags & !RENAME_NOREPLACE != 0 {
-            return reply.error(Errno::INVAL.raw_os_error());
+        if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
+            return reply.error(errno(Errno::INVAL));
         }
         let renamed = self.lock_if_powered().and_then(|mut model| {
             model.rename(
                 (parent, name),
                 (new_parent, new_name),
-                flags & RENAME_NOREPLACE != 0,
+                flags.contains(RenameFlags::RENAME_NOREPLACE),
             )
         });
         Self::reply_empty(renamed, reply);
     }
 
-    fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.lock_if_powered() {
-            Ok(_) => reply.opened(0, 0),
-            Err(e) => reply.error(e.raw_os_error()),
+            Ok(_) => reply.opened(FileHandle(0), FopenFlags::empty()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
     fn read(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        _: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        offset: u64,
         size: u32,
-        _: i32,
-        _: Option<u64>,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let read = self.lock_if_powered().and_then(|model| {
@@ -343,20 +350,20 @@ impl Filesystem for Adapter {
         });
         match read {
             Ok(bytes) => reply.data(&bytes),
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
     fn write(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        _: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        offset: u64,
         data: &[u8],
-        _: u32,
-        _: i32,
-        _: Option<u64>,
+        _: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let written = self.lock_if_powered().and_then(|mut model| {
@@ -366,23 +373,30 @@ impl Filesystem for Adapter {
         });
         match written {
             Ok(()) => reply.written(data.len() as u32),
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
-    fn flush(&mut self, _: &Request<'_>, _: u64, _: u64, _: u64, reply: ReplyEmpty) {
+    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.ok();
     }
 
-    fn fsync(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
+    fn fsync(&self, _: &Request, INodeNo(ino): INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         Self::reply_empty(self.sync(ino), reply);
     }
 
-    fn fsyncdir(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
+    fn fsyncdir(&self, _: &Request, INodeNo(ino): INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         Self::reply_empty(self.sync(ino), reply);
     }
 
-    fn readdir(&mut self, _: &Request<'_>, ino: u64, _: u64, offset: i64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let listed = self.lock_if_powered().and_then(|model| {
             let mut all = vec![
                 (ino, FileType::Directory, ".".into()),
@@ -397,41 +411,41 @@ impl Filesystem for Adapter {
             Ok(all) => {
                 for (index, (child, kind, name)) in all.into_iter().enumerate().skip(offset as usize) {
                     // `add` returns true when the reply is full.
-                    if reply.add(child, index as i64 + 1, kind, name) {
+                    if reply.add(INodeNo(child), index as u64 + 1, kind, name) {
                         break;
                     }
                 }
                 reply.ok();
             }
-            Err(e) => reply.error(e.raw_os_error()),
+            Err(e) => reply.error(errno(e)),
         }
     }
 
-    fn statfs(&mut self, _: &Request<'_>, _: u64, reply: ReplyStatfs) {
+    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         // Total, free and available blocks; total and free inodes; block size; name length; fragment size.
         reply.statfs(BLOCKS, BLOCKS, BLOCKS, 1 << 20, 1 << 20, BLOCK, 255, BLOCK);
     }
 
     fn fallocate(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        _: u64,
-        offset: i64,
-        length: i64,
-        mode: i32,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let (offset, length) = (offset as usize, length as usize);
         let result = self.lock_if_powered().and_then(|mut model| {
             let current_len = model.read(ino, 0, usize::MAX / 2)?.len();
-            if mode & FALLOC_PUNCH_HOLE != 0 {
+            if mode.contains(FallocateFlags::FALLOC_FL_PUNCH_HOLE) {
                 let end = (offset + length).min(current_len);
                 // A hole beyond the end must not extend the file.
                 let offset = offset.min(end);
                 let zeros = vec![0; end - offset];
                 model.write(ino, offset, &zeros)
-            } else if mode & FALLOC_KEEP_SIZE == 0 && offset + length > current_len {
+            } else if !mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE) && offset + length > current_len {
                 model.set_len(ino, offset + length)
             } else {
                 Ok(())

@@ -4,8 +4,8 @@
 //! They mount a FUSE file system and run clients as another user, which needs root.
 
 use fuser::{
-    BackgroundSession, FileAttr, FileType, Filesystem, MountOption, ReplyAttr, ReplyEmpty, ReplyEntry,
-    ReplyOpen, Request,
+    BackgroundSession, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    LockOwner, OpenFlags, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyOpen, Request, SessionACL,
 };
 use holdfast_integration::{
     harness::{Archiving, archiving::AGENT},
@@ -45,7 +45,7 @@ fn file_attr(ino: u64) -> FileAttr {
         FileType::Directory
     };
     FileAttr {
-        ino,
+        ino: INodeNo(ino),
         size: 0,
         blocks: 0,
         atime: UNIX_EPOCH,
@@ -93,19 +93,19 @@ impl Drop for Mounted {
 const TTL: Duration = Duration::from_secs(1);
 
 impl Filesystem for BlockingFs {
-    fn lookup(&mut self, _: &Request<'_>, _: u64, _: &OsStr, reply: ReplyEntry) {
-        reply.entry(&TTL, &file_attr(FILE_INODE), 0);
+    fn lookup(&self, _: &Request, _: INodeNo, _: &OsStr, reply: ReplyEntry) {
+        reply.entry(&TTL, &file_attr(FILE_INODE), Generation(0));
     }
 
-    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+    fn getattr(&self, _: &Request, INodeNo(ino): INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         reply.attr(&TTL, &file_attr(ino));
     }
 
-    fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
-        reply.opened(0, 0);
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+        reply.opened(FileHandle(0), FopenFlags::empty());
     }
 
-    fn flush(&mut self, _: &Request<'_>, _: u64, _: u64, _: u64, reply: ReplyEmpty) {
+    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         if self.is_unblocked.load(Ordering::Relaxed) {
             return reply.ok();
         }
@@ -138,8 +138,10 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
         Arc::clone(&blocking_fs.is_unblocked),
     );
     let pending_replies = Arc::clone(&blocking_fs.pending_replies);
+    let mut config = Config::default();
+    config.acl = SessionACL::All;
     let mounted = Mounted {
-        _session: fuser::spawn_mount2(blocking_fs, &dir, &[MountOption::AllowOther]).unwrap(),
+        _session: fuser::spawn_mount(blocking_fs, &dir, &config).unwrap(),
         dir,
     };
     let file = File::open(mounted.dir.join("file")).unwrap();

@@ -170,10 +170,7 @@ impl Shared {
     /// Returns the error with which the writer ended.
     pub fn failure(&self) -> Fault {
         let failure = self.failure.lock().clone();
-        failure.map_or_else(
-            || fault::interrupted("the stream writer was closed"),
-            std::convert::identity,
-        )
+        failure.unwrap_or_else(|| fault::interrupted("the stream writer was closed"))
     }
 
     /// Calls `attempt` whenever the writer makes progress, until it returns a result. Cancel-safe.

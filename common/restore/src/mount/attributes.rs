@@ -1,6 +1,6 @@
 //! Converts the entries of a snapshot to the attributes that the kernel expects.
 
-use fuser::{FileAttr, FileType};
+use fuser::{FileAttr, FileType, INodeNo};
 use holdfast_repo::{Entry, EntryKind, Timestamp};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -30,7 +30,7 @@ pub(super) fn of(ino: u64, entry: &Entry, stored_bytes: u64) -> FileAttr {
     let link = entry.attributes.as_ref().and_then(|all| all.hard_link);
     let mtime = system_time(entry.mtime);
     FileAttr {
-        ino,
+        ino: INodeNo(ino),
         size,
         blocks: stored_bytes.div_ceil(SECTOR),
         atime: mtime,
@@ -50,11 +50,12 @@ pub(super) fn of(ino: u64, entry: &Entry, stored_bytes: u64) -> FileAttr {
 }
 
 fn system_time(time: Timestamp) -> SystemTime {
-    // For a time before 1970, fuser negates only the seconds of its distance from the epoch.
-    let distance = Duration::new(time.secs.unsigned_abs().min(i64::MAX as u64 - 1), time.nanos);
-    let converted = match time.secs {
+    let distance = Duration::from_secs(time.secs.unsigned_abs());
+    let second = match time.secs {
         0.. => UNIX_EPOCH.checked_add(distance),
         _ => UNIX_EPOCH.checked_sub(distance),
     };
+    // The nanoseconds count forward, even before 1970.
+    let converted = second.and_then(|second| second.checked_add(Duration::from_nanos(time.nanos.into())));
     converted.unwrap_or(UNIX_EPOCH)
 }

@@ -6,30 +6,35 @@ use super::{
 };
 use crate::{RestoreError, Result};
 use fuser::{
-    FileType, Filesystem, KernelConfig, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyLseek, ReplyOpen, ReplyXattr, Request, consts,
+    Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
+    LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek,
+    ReplyOpen, ReplyXattr, Request, Whence,
 };
 use holdfast_repo::EntryKind;
 use parking_lot::Mutex;
-use rustix::io::Errno;
 use std::{
-    collections::HashMap, ffi::OsStr, ops::ControlFlow, os::unix::ffi::OsStrExt as _, sync::Arc,
+    collections::HashMap,
+    ffi::OsStr,
+    io,
+    ops::ControlFlow,
+    os::unix::ffi::OsStrExt as _,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 /// How long the kernel may cache the entries of a snapshot, which never change.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// The values of `whence` in `lseek`.
-const SEEK_DATA: i32 = 3;
-const SEEK_HOLE: i32 = 4;
 /// Number of entries that precede those of a directory: `.` and `..`.
-const DOT_ENTRIES: i64 = 2;
+const DOT_ENTRIES: u64 = 2;
 
 pub(super) struct SnapshotFs {
     view: Arc<View>,
     enforces_acls: bool,
     files: Arc<Mutex<HashMap<u64, Arc<OpenFile>>>>,
-    last_handle: u64,
+    last_handle: AtomicU64,
 }
 
 impl SnapshotFs {
@@ -38,7 +43,7 @@ impl SnapshotFs {
             view,
             enforces_acls,
             files: Arc::default(),
-            last_handle: 0,
+            last_handle: AtomicU64::new(0),
         }
     }
 
@@ -61,9 +66,9 @@ impl SnapshotFs {
 }
 
 /// Logs an error, because the caller learns only its number.
-fn errno_of(error: &RestoreError) -> i32 {
+fn errno_of(error: &RestoreError) -> Errno {
     tracing::warn!(%error, "cannot read from the snapshot");
-    Errno::IO.raw_os_error()
+    Errno::EIO
 }
 
 /// Replies with an attribute's value, or with its length if the caller has passed no buffer.
@@ -71,36 +76,36 @@ fn reply_xattr(value: Result<Option<Vec<u8>>>, buffer_len: u32, reply: ReplyXatt
     match value {
         Ok(Some(value)) if buffer_len == 0 => reply.size(value.len() as u32),
         Ok(Some(value)) if value.len() <= buffer_len as usize => reply.data(&value),
-        Ok(Some(_)) => reply.error(Errno::RANGE.raw_os_error()),
-        Ok(None) => reply.error(Errno::NODATA.raw_os_error()),
+        Ok(Some(_)) => reply.error(Errno::ERANGE),
+        Ok(None) => reply.error(Errno::ENODATA),
         Err(error) => reply.error(errno_of(&error)),
     }
 }
 
 impl Filesystem for SnapshotFs {
-    fn init(&mut self, _: &Request<'_>, config: &mut KernelConfig) -> Result<(), i32> {
-        let _ = config.add_capabilities(consts::FUSE_PARALLEL_DIROPS);
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
         // Without ACLs, the group of a file would get the rights of its ACL's mask.
-        if self.enforces_acls && config.add_capabilities(consts::FUSE_POSIX_ACL).is_err() {
-            return Err(Errno::NOSYS.raw_os_error());
+        if self.enforces_acls && config.add_capabilities(InitFlags::FUSE_POSIX_ACL).is_err() {
+            return Err(io::ErrorKind::Unsupported.into());
         }
         Ok(())
     }
 
-    fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (name, lifetime) = (name.as_bytes().to_vec(), self.lifetime(parent));
         self.spawn(move |view| match view.lookup(parent, &name) {
-            Ok(Some(attributes)) => reply.entry(&lifetime, &attributes, 0),
-            Ok(None) => reply.error(Errno::NOENT.raw_os_error()),
+            Ok(Some(attributes)) => reply.entry(&lifetime, &attributes, Generation(0)),
+            Ok(None) => reply.error(Errno::ENOENT),
             Err(error) => reply.error(errno_of(&error.at(&name))),
         });
     }
 
-    fn forget(&mut self, _: &Request<'_>, ino: u64, lookups: u64) {
+    fn forget(&self, _: &Request, INodeNo(ino): INodeNo, lookups: u64) {
         self.view.inodes.forget(ino, lookups);
     }
 
-    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+    fn getattr(&self, _: &Request, INodeNo(ino): INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let lifetime = self.lifetime(ino);
         self.spawn(move |view| match view.attributes(ino) {
             Ok(attributes) => reply.attr(&lifetime, &attributes),
@@ -108,39 +113,39 @@ impl Filesystem for SnapshotFs {
         });
     }
 
-    fn readlink(&mut self, _: &Request<'_>, ino: u64, reply: ReplyData) {
+    fn readlink(&self, _: &Request, INodeNo(ino): INodeNo, reply: ReplyData) {
         self.spawn(move |view| match view.entry(ino).map(|entry| entry.kind) {
             Ok(EntryKind::Symlink { target }) => reply.data(&target),
-            Ok(_) => reply.error(Errno::INVAL.raw_os_error()),
+            Ok(_) => reply.error(Errno::EINVAL),
             Err(error) => reply.error(errno_of(&error)),
         });
     }
 
-    fn open(&mut self, _: &Request<'_>, ino: u64, _: i32, reply: ReplyOpen) {
-        self.last_handle += 1;
-        let (handle, files) = (self.last_handle, Arc::clone(&self.files));
+    fn open(&self, _: &Request, INodeNo(ino): INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+        let handle = self.last_handle.fetch_add(1, Relaxed) + 1;
+        let files = Arc::clone(&self.files);
         self.spawn(move |view| match view.open(ino) {
             Ok(file) => {
                 files.lock().insert(handle, Arc::new(file));
-                reply.opened(handle, consts::FOPEN_KEEP_CACHE);
+                reply.opened(FileHandle(handle), FopenFlags::FOPEN_KEEP_CACHE);
             }
             Err(error) => reply.error(errno_of(&error)),
         });
     }
 
     fn read(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        handle: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        FileHandle(handle): FileHandle,
+        offset: u64,
         size: u32,
-        _: i32,
-        _: Option<u64>,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (Some(open), Ok(offset)) = (self.file(handle), u64::try_from(offset)) else {
-            return reply.error(Errno::BADF.raw_os_error());
+        let Some(open) = self.file(handle) else {
+            return reply.error(Errno::EBADF);
         };
         let range = offset..offset + u64::from(size);
         if let Some(data) = open.mounted.reader.read_cached(&open.file, range.clone()) {
@@ -152,25 +157,32 @@ impl Filesystem for SnapshotFs {
         });
     }
 
-    fn lseek(&mut self, _: &Request<'_>, _: u64, handle: u64, offset: i64, whence: i32, reply: ReplyLseek) {
-        let (Some(open), SEEK_DATA | SEEK_HOLE) = (self.file(handle), whence) else {
-            return reply.error(Errno::INVAL.raw_os_error());
+    fn lseek(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        FileHandle(handle): FileHandle,
+        offset: u64,
+        whence: Whence,
+        reply: ReplyLseek,
+    ) {
+        let Some(open) = self.file(handle) else {
+            return reply.error(Errno::EBADF);
         };
-        // A negative offset becomes one beyond the end.
-        self.spawn(move |_| match open.seek(offset as u64, whence == SEEK_HOLE) {
-            Ok(Some(found)) => reply.offset(found as i64),
-            Ok(None) => reply.error(Errno::NXIO.raw_os_error()),
+        self.spawn(move |_| match open.seek(offset, whence == Whence::Hole) {
+            Ok(Some(found)) => reply.offset(found),
+            Ok(None) => reply.error(Errno::ENXIO),
             Err(error) => reply.error(errno_of(&error.at(&open.name))),
         });
     }
 
     fn release(
-        &mut self,
-        _: &Request<'_>,
-        _: u64,
-        handle: u64,
-        _: i32,
-        _: Option<u64>,
+        &self,
+        _: &Request,
+        _: INodeNo,
+        FileHandle(handle): FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
@@ -178,17 +190,24 @@ impl Filesystem for SnapshotFs {
         reply.ok();
     }
 
-    fn readdir(&mut self, _: &Request<'_>, ino: u64, _: u64, mut offset: i64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        mut offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         self.spawn(move |view| {
             // These two always fit into an empty reply.
             for name in [".", ".."].into_iter().skip(offset as usize) {
                 offset += 1;
-                let _ = reply.add(ino, offset, FileType::Directory, name);
+                let _ = reply.add(INodeNo(ino), offset, FileType::Directory, name);
             }
-            let skip = offset.saturating_sub(DOT_ENTRIES) as u64;
+            let skip = offset.saturating_sub(DOT_ENTRIES);
             let listed = view.list(ino, skip, |child, kind, name| {
                 offset = offset.saturating_add(1);
-                if reply.add(child, offset, kind, OsStr::from_bytes(name)) {
+                if reply.add(INodeNo(child), offset, kind, OsStr::from_bytes(name)) {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
@@ -201,7 +220,7 @@ impl Filesystem for SnapshotFs {
         });
     }
 
-    fn getxattr(&mut self, _: &Request<'_>, ino: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(&self, _: &Request, INodeNo(ino): INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = name.as_bytes().to_vec();
         self.spawn(move |view| {
             let attributes = view.entry(ino).map(|entry| entry.attributes);
@@ -210,7 +229,7 @@ impl Filesystem for SnapshotFs {
         });
     }
 
-    fn listxattr(&mut self, _: &Request<'_>, ino: u64, size: u32, reply: ReplyXattr) {
+    fn listxattr(&self, _: &Request, INodeNo(ino): INodeNo, size: u32, reply: ReplyXattr) {
         self.spawn(move |view| {
             let names = view.entry(ino).map(|entry| {
                 let xattrs = entry.attributes.iter().flat_map(|all| all.xattrs.iter());

@@ -4,6 +4,7 @@
 //! links of one file have the same identity. A second hash detects collisions, which would return another file's data.
 
 use super::tree::Position;
+use crate::fuse::ROOT_INODE;
 use holdfast_core::SnapshotId;
 use holdfast_repo::{Content, Entry, EntryKind};
 use std::{
@@ -78,7 +79,7 @@ impl Inodes {
             hasher.finish()
         });
         Identity {
-            number: number.max(fuser::FUSE_ROOT_ID + 1),
+            number: number.max(ROOT_INODE + 1),
             check,
         }
     }
@@ -108,7 +109,7 @@ impl Inodes {
 
     pub(super) fn get(&self, number: u64) -> Option<Target> {
         match number {
-            fuser::FUSE_ROOT_ID => Some(self.root),
+            ROOT_INODE => Some(self.root),
             _ => self.known.lock().get(&number).map(|inode| inode.target),
         }
     }

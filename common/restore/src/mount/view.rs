@@ -5,6 +5,7 @@ use super::{
     inodes::{Inodes, Target},
     tree::{MountedSnapshot, Position, synthetic_dir},
 };
+use crate::fuse::ROOT_INODE;
 use crate::{
     RestoreError, Result, Snapshot, fuse,
     read::ranges::{ContentCache, StoredFile},
@@ -132,7 +133,7 @@ impl View {
         let target = self.target(ino)?;
         // Listing the snapshots with their attributes must not open each of them.
         let is_listed =
-            ino != fuser::FUSE_ROOT_ID && matches!(target, Target::Latest | Target::Entry(_, Position::TOP));
+            ino != ROOT_INODE && matches!(target, Target::Latest | Target::Entry(_, Position::TOP));
         if is_listed
             && let Some((_, entry)) = self.top_entries().into_iter().find(|(other, _)| *other == target)
         {

@@ -5,52 +5,53 @@ use super::{
     Arrival, Overlay,
     deferred_file::{read_up_to, try_read},
     operations::{Caller, NewEntry},
+    replies::{
+        LIFETIME, attributes, errno, file_type, node_type, reply_empty, reply_entry, reply_written, timespec,
+    },
 };
-use crate::fuse::{Access, Mount};
+use crate::fuse::{Access, Mount, ROOT_INODE};
 use fuser::{
-    FileAttr, Filesystem, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, consts,
+    Errno, FallocateFlags, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
-use rustix::{
-    fs::{self, AtFlags, FallocateFlags, FileType, Gid, OFlags, Timespec, Timestamps, Uid},
-    io::Errno,
-};
+use parking_lot::Mutex;
+use rustix::fs::{self, AtFlags, FileType, Gid, OFlags, Timestamps, Uid};
 use std::{
     collections::HashMap,
     ffi::OsStr,
     fs::Metadata,
-    io::{self, Result},
+    io::Result,
     os::{
         fd::AsFd as _,
-        unix::{
-            ffi::OsStrExt as _,
-            fs::{FileExt as _, MetadataExt as _},
-        },
+        unix::{ffi::OsStrExt as _, fs::FileExt as _},
     },
     path::Path,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 use tokio::runtime::Handle;
 
-/// How long the kernel may cache names and attributes. All changes pass through it.
-const LIFETIME: Duration = Duration::from_secs(60);
 /// The inode of the status file. The other numbers are counted from 1.
 const STATUS_INODE: u64 = 1 << 62;
 /// Maximum number of reads that the kernel sends at once. During an outage, those of missing pages must not take all places.
 const BACKGROUND_REQUESTS_MAX: u16 = 256;
 /// Reads up to this length are answered on the receiving thread if possible, because a thread switch takes longer.
 const SHORT_READ_MAX: usize = 32 * 1024;
-/// The unit of `st_blocks`.
-const SECTOR: u64 = 512;
+
+/// The name, the type and the inode of each entry of a directory.
+type Listing = Vec<(Vec<u8>, FileType, u64)>;
 
 struct OverlayFs {
     overlay: Arc<Overlay>,
     runtime: Handle,
     /// The entries of each open directory, and the content of each open status file.
-    listings: HashMap<u64, Vec<(Vec<u8>, FileType, u64)>>,
-    statuses: HashMap<u64, Vec<u8>>,
-    last_handle: u64,
+    listings: Mutex<HashMap<u64, Listing>>,
+    statuses: Mutex<HashMap<u64, Vec<u8>>>,
+    last_handle: AtomicU64,
 }
 
 impl Overlay {
@@ -63,9 +64,9 @@ impl Overlay {
         let filesystem = OverlayFs {
             overlay: Arc::clone(self),
             runtime: Handle::current(),
-            listings: HashMap::new(),
-            statuses: HashMap::new(),
-            last_handle: 0,
+            listings: Mutex::default(),
+            statuses: Mutex::default(),
+            last_handle: AtomicU64::new(0),
         };
         // Root mounts for the directory's owner. Any other user is the owner.
         let access = Access {
@@ -82,21 +83,20 @@ impl OverlayFs {
         self.runtime.spawn_blocking(move || work(&overlay));
     }
 
-    fn new_handle(&mut self) -> u64 {
-        self.last_handle += 1;
-        self.last_handle
+    fn new_handle(&self) -> u64 {
+        self.last_handle.fetch_add(1, Relaxed) + 1
     }
 
     fn create_entry(
         &self,
-        request: &Request<'_>,
+        owner: Owner,
         parent: u64,
         name: &OsStr,
         new: &NewEntry<'_>,
     ) -> Result<(u64, Metadata)> {
         let caller = Caller {
-            uid: request.uid(),
-            gid: request.gid(),
+            uid: owner.uid,
+            gid: owner.gid,
         };
         self.overlay.create(caller, parent, name.as_bytes(), new)
     }
@@ -112,109 +112,37 @@ impl OverlayFs {
             size: 0,
             nlink: 1,
             uid: rustix::process::geteuid().as_raw(),
-            ..attributes(ino, &self.overlay.metadata(fuser::FUSE_ROOT_ID)?)
+            ..attributes(ino, &self.overlay.metadata(ROOT_INODE)?)
         })
     }
 }
 
-fn errno(error: &io::Error) -> i32 {
-    error.raw_os_error().unwrap_or(Errno::IO.raw_os_error())
-}
-
-fn reply_empty(result: Result<()>, reply: ReplyEmpty) {
-    match result {
-        Ok(()) => reply.ok(),
-        Err(error) => reply.error(errno(&error)),
-    }
-}
-
-fn reply_entry(result: Result<(u64, Metadata)>, reply: ReplyEntry) {
-    match result {
-        Ok((ino, metadata)) => reply.entry(&LIFETIME, &attributes(ino, &metadata), 0),
-        Err(error) => reply.error(errno(&error)),
-    }
-}
-
-fn reply_written(result: Result<()>, len: usize, reply: ReplyWrite) {
-    match result {
-        Ok(()) => reply.written(len as u32),
-        Err(error) => reply.error(errno(&error)),
-    }
-}
-
-fn file_type(kind: FileType) -> fuser::FileType {
-    match kind {
-        FileType::Directory => fuser::FileType::Directory,
-        FileType::Symlink => fuser::FileType::Symlink,
-        FileType::Fifo => fuser::FileType::NamedPipe,
-        FileType::Socket => fuser::FileType::Socket,
-        FileType::CharacterDevice => fuser::FileType::CharDevice,
-        FileType::BlockDevice => fuser::FileType::BlockDevice,
-        FileType::RegularFile | FileType::Unknown => fuser::FileType::RegularFile,
-    }
-}
-
-fn attributes(ino: u64, metadata: &Metadata) -> FileAttr {
-    let time = |secs: i64, nanos: i64| UNIX_EPOCH + Duration::new(secs.max(0) as u64, nanos as u32);
-    let mtime = time(metadata.mtime(), metadata.mtime_nsec());
-    FileAttr {
-        ino,
-        size: metadata.len(),
-        // Missing pages must not look like holes, which `tar` and `cp` would skip.
-        blocks: metadata.len().div_ceil(SECTOR),
-        atime: mtime,
-        mtime,
-        ctime: time(metadata.ctime(), metadata.ctime_nsec()),
-        crtime: mtime,
-        kind: file_type(FileType::from_raw_mode(metadata.mode())),
-        perm: (metadata.mode() & 0o7777) as u16,
-        nlink: metadata.nlink() as u32,
-        uid: metadata.uid(),
-        gid: metadata.gid(),
-        rdev: 0,
-        blksize: metadata.blksize() as u32,
-        flags: 0,
-    }
-}
-
-fn timespec(time: Option<TimeOrNow>) -> Timespec {
-    let (tv_sec, tv_nsec) = match time {
-        None => (0, fs::UTIME_OMIT),
-        Some(TimeOrNow::Now) => (0, fs::UTIME_NOW),
-        Some(TimeOrNow::SpecificTime(time)) => {
-            let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-            (since.as_secs() as i64, since.subsec_nanos().into())
-        }
-    };
-    Timespec { tv_sec, tv_nsec }
-}
-
 impl Filesystem for OverlayFs {
-    fn init(&mut self, _: &Request<'_>, config: &mut fuser::KernelConfig) -> std::result::Result<(), i32> {
+    fn init(&mut self, _: &Request, config: &mut fuser::KernelConfig) -> Result<()> {
         let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
         Ok(())
     }
 
-    fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEntry) {
         if self.overlay.arrival(parent, name.as_bytes()) != Arrival::NotExpected {
             let name = name.as_bytes().to_vec();
             return self.spawn(move |overlay| reply_entry(overlay.wait_for(parent, &name), reply));
         }
         let status_name = self.overlay.extras.as_ref().map(|extras| extras.status_name);
-        if parent != fuser::FUSE_ROOT_ID || status_name != Some(name.as_bytes()) {
+        if parent != ROOT_INODE || status_name != Some(name.as_bytes()) {
             return reply_entry(self.overlay.lookup(parent, name.as_bytes()), reply);
         }
         match self.attributes(STATUS_INODE) {
-            Ok(attributes) => reply.entry(&Duration::ZERO, &attributes, 0),
+            Ok(attributes) => reply.entry(&Duration::ZERO, &attributes, Generation(0)),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
-    fn forget(&mut self, _: &Request<'_>, ino: u64, lookups: u64) {
+    fn forget(&self, _: &Request, INodeNo(ino): INodeNo, lookups: u64) {
         self.overlay.nodes.lock().forget(ino, lookups);
     }
 
-    fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
+    fn getattr(&self, _: &Request, INodeNo(ino): INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.attributes(ino) {
             Ok(attributes) => reply.attr(&LIFETIME, &attributes),
             Err(error) => reply.error(errno(&error)),
@@ -222,23 +150,23 @@ impl Filesystem for OverlayFs {
     }
 
     fn setattr(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<u64>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<u32>,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr {
+            mode,
+            uid,
+            gid,
+            size,
+            atime,
+            mtime,
+            ..
+        } = changes;
         self.overlay.nodes.lock().mark_changed(ino);
         self.spawn(move |overlay| {
             let change = || {
@@ -258,7 +186,7 @@ impl Filesystem for OverlayFs {
                     fs::chownat(&entry.dir, &entry.name[..], uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
                 }
                 if let Some(mode) = mode {
-                    entry()?.set_mode(mode)?;
+                    entry()?.set_mode(mode.bits().into())?;
                 }
                 overlay.metadata(ino)
             };
@@ -269,7 +197,7 @@ impl Filesystem for OverlayFs {
         });
     }
 
-    fn readlink(&mut self, _: &Request<'_>, ino: u64, reply: ReplyData) {
+    fn readlink(&self, _: &Request, INodeNo(ino): INodeNo, reply: ReplyData) {
         let entry = self.overlay.path(ino).and_then(|path| self.overlay.entry(&path));
         match entry.and_then(|entry| Ok(fs::readlinkat(&entry.dir, &entry.name[..], Vec::new())?)) {
             Ok(target) => reply.data(target.as_bytes()),
@@ -278,80 +206,107 @@ impl Filesystem for OverlayFs {
     }
 
     fn mknod(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        mode: u32,
+        kind: fuser::FileType,
+        mode: Mode,
+        _: Mode,
         _: u32,
-        _: u32,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let new = NewEntry::Node(FileType::from_raw_mode(mode), mode);
-        reply_entry(self.create_entry(request, parent, name, &new), reply);
+        let new = NewEntry::Node(node_type(kind), mode.bits().into());
+        reply_entry(self.create_entry(owner, parent, name, &new), reply);
     }
 
     fn mkdir(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _: Mode,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let new = NewEntry::Node(FileType::Directory, mode);
-        reply_entry(self.create_entry(request, parent, name, &new), reply);
+        let new = NewEntry::Node(FileType::Directory, mode.bits().into());
+        reply_entry(self.create_entry(owner, parent, name, &new), reply);
     }
 
     fn symlink(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
         target: &Path,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let new = NewEntry::Symlink(target.as_os_str().as_bytes());
-        reply_entry(self.create_entry(request, parent, name, &new), reply);
+        reply_entry(self.create_entry(owner, parent, name, &new), reply);
     }
 
-    fn link(&mut self, request: &Request<'_>, ino: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
-        reply_entry(
-            self.create_entry(request, parent, name, &NewEntry::Link(ino)),
-            reply,
-        );
+    fn link(
+        &self,
+        request: &Request,
+        INodeNo(ino): INodeNo,
+        INodeNo(parent): INodeNo,
+        name: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        // The IDs are absent only on a mount with an ID mapping.
+        let (Some(uid), Some(gid)) = (request.uid(), request.gid()) else {
+            return reply.error(Errno::EPERM);
+        };
+        let linked = self
+            .overlay
+            .create(Caller { uid, gid }, parent, name.as_bytes(), &NewEntry::Link(ino));
+        reply_entry(linked, reply);
     }
 
     fn create(
-        &mut self,
-        request: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let created = self.create_entry(
-            request,
+            owner,
             parent,
             name,
-            &NewEntry::Node(FileType::RegularFile, mode),
+            &NewEntry::Node(FileType::RegularFile, mode.bits().into()),
         );
         match created.and_then(|(ino, metadata)| self.overlay.open(ino).map(|()| attributes(ino, &metadata)))
         {
-            Ok(attributes) => reply.created(&LIFETIME, &attributes, 0, 0, consts::FOPEN_KEEP_CACHE),
+            Ok(attributes) => reply.created(
+                &LIFETIME,
+                &attributes,
+                Generation(0),
+                FileHandle(0),
+                FopenFlags::FOPEN_KEEP_CACHE,
+            ),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
-    fn unlink(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         self.spawn(move |overlay| reply_empty(overlay.remove(parent, &name, AtFlags::empty()), reply));
     }
 
-    fn rmdir(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, _: &Request, INodeNo(parent): INodeNo, name: &OsStr, reply: ReplyEmpty) {
         reply_empty(
             self.overlay.remove(parent, name.as_bytes(), AtFlags::REMOVEDIR),
             reply,
@@ -359,47 +314,49 @@ impl Filesystem for OverlayFs {
     }
 
     fn rename(
-        &mut self,
-        _: &Request<'_>,
-        parent: u64,
+        &self,
+        _: &Request,
+        INodeNo(parent): INodeNo,
         name: &OsStr,
-        new_parent: u64,
+        INodeNo(new_parent): INodeNo,
         new_name: &OsStr,
-        flags: u32,
+        flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let (name, new_name) = (name.as_bytes(), new_name.as_bytes());
         reply_empty(
-            self.overlay.rename(parent, name, new_parent, new_name, flags),
+            self.overlay
+                .rename(parent, name, new_parent, new_name, flags.bits()),
             reply,
         );
     }
 
-    fn open(&mut self, _: &Request<'_>, ino: u64, _: i32, reply: ReplyOpen) {
+    fn open(&self, _: &Request, INodeNo(ino): INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         if let (STATUS_INODE, Some(extras)) = (ino, &self.overlay.extras) {
             let (status, handle) = ((extras.status)(), self.new_handle());
-            self.statuses.insert(handle, status);
-            return reply.opened(handle, consts::FOPEN_DIRECT_IO);
+            self.statuses.lock().insert(handle, status);
+            return reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO);
         }
         match self.overlay.open(ino) {
-            Ok(()) => reply.opened(0, consts::FOPEN_KEEP_CACHE),
+            Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
     fn read(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        handle: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        FileHandle(handle): FileHandle,
+        offset: u64,
         size: u32,
-        _: i32,
-        _: Option<u64>,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (offset, len) = (offset as u64, size as usize);
-        if let Some(status) = self.statuses.get(&handle) {
+        let len = size as usize;
+        if let Some(status) = self.statuses.lock().get(&handle) {
             let rest = status.get(offset as usize..).unwrap_or_default();
             return reply.data(&rest[..rest.len().min(len)]);
         }
@@ -430,18 +387,17 @@ impl Filesystem for OverlayFs {
 
     // For a file that was opened with `O_SYNC` or `O_DSYNC`, the kernel follows each write with an `fsync`.
     fn write(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        _: u64,
-        offset: i64,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        offset: u64,
         data: &[u8],
-        _: u32,
-        _: i32,
-        _: Option<u64>,
+        _: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let offset = offset as u64;
         self.overlay.pages.requests.fetch_add(1, Relaxed);
         self.overlay.nodes.lock().mark_changed(ino);
         match self.overlay.file(ino) {
@@ -464,34 +420,36 @@ impl Filesystem for OverlayFs {
     }
 
     fn fallocate(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        _: u64,
-        offset: i64,
-        len: i64,
-        mode: i32,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        offset: u64,
+        len: u64,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         // The other modes change the content.
-        if mode != 0 {
-            return reply.error(Errno::OPNOTSUPP.raw_os_error());
+        if !mode.is_empty() {
+            return reply.error(Errno::EOPNOTSUPP);
         }
         self.overlay.nodes.lock().mark_changed(ino);
         self.spawn(move |overlay| {
-            let allocated = overlay.file(ino).and_then(|(file, _)| {
-                Ok(fs::fallocate(
-                    &*file,
-                    FallocateFlags::empty(),
-                    offset as u64,
-                    len as u64,
-                )?)
-            });
+            let allocated = overlay
+                .file(ino)
+                .and_then(|(file, _)| Ok(fs::fallocate(&*file, fs::FallocateFlags::empty(), offset, len)?));
             reply_empty(allocated, reply);
         });
     }
 
-    fn fsync(&mut self, _: &Request<'_>, ino: u64, _: u64, is_data_only: bool, reply: ReplyEmpty) {
+    fn fsync(
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        _: FileHandle,
+        is_data_only: bool,
+        reply: ReplyEmpty,
+    ) {
         if self.overlay.is_durable(ino) {
             return reply.ok();
         }
@@ -506,47 +464,67 @@ impl Filesystem for OverlayFs {
     }
 
     fn release(
-        &mut self,
-        _: &Request<'_>,
-        ino: u64,
-        handle: u64,
-        _: i32,
-        _: Option<u64>,
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        FileHandle(handle): FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        if self.statuses.remove(&handle).is_none() {
+        if self.statuses.lock().remove(&handle).is_none() {
             self.overlay.close(ino);
         }
         reply.ok();
     }
 
-    fn opendir(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
-        reply.opened(self.new_handle(), 0);
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.opened(FileHandle(self.new_handle()), FopenFlags::empty());
     }
 
-    fn readdir(&mut self, _: &Request<'_>, ino: u64, handle: u64, offset: i64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        INodeNo(ino): INodeNo,
+        FileHandle(handle): FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         if offset == 0 {
             match self.overlay.list(ino) {
-                Ok(listing) => drop(self.listings.insert(handle, listing)),
+                Ok(listing) => drop(self.listings.lock().insert(handle, listing)),
                 Err(error) => return reply.error(errno(&error)),
             }
         }
-        let listing = self.listings.get(&handle).into_iter().flatten();
+        let listings = self.listings.lock();
+        let listing = listings.get(&handle).into_iter().flatten();
         for (index, (name, kind, ino)) in listing.enumerate().skip(offset as usize) {
-            if reply.add(*ino, index as i64 + 1, file_type(*kind), OsStr::from_bytes(name)) {
+            if reply.add(
+                INodeNo(*ino),
+                index as u64 + 1,
+                file_type(*kind),
+                OsStr::from_bytes(name),
+            ) {
                 break;
             }
         }
         reply.ok();
     }
 
-    fn releasedir(&mut self, _: &Request<'_>, _: u64, handle: u64, _: i32, reply: ReplyEmpty) {
-        self.listings.remove(&handle);
+    fn releasedir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        FileHandle(handle): FileHandle,
+        _: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
+        self.listings.lock().remove(&handle);
         reply.ok();
     }
 
-    fn fsyncdir(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
+    fn fsyncdir(&self, _: &Request, INodeNo(ino): INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         self.spawn(move |overlay| {
             let dir = overlay
                 .path(ino)
@@ -555,7 +533,7 @@ impl Filesystem for OverlayFs {
         });
     }
 
-    fn statfs(&mut self, _: &Request<'_>, _: u64, reply: ReplyStatfs) {
+    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         match fs::fstatvfs(&self.overlay.root) {
             Ok(stats) => reply.statfs(
                 stats.f_blocks,
@@ -567,7 +545,7 @@ impl Filesystem for OverlayFs {
                 stats.f_namemax as u32,
                 stats.f_frsize as u32,
             ),
-            Err(errno) => reply.error(errno.raw_os_error()),
+            Err(error) => reply.error(errno(&error.into())),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The inodes of an overlay that the kernel currently knows, with their paths. Performs no I/O.
 
 use super::DeferredFile;
+use crate::fuse::ROOT_INODE;
 use std::{collections::HashMap, fs::File, sync::Arc};
 
 pub(super) struct Node {
@@ -35,7 +36,7 @@ impl Nodes {
             deferred: incomplete
                 .map(|file| (file.path.clone(), Arc::clone(file)))
                 .collect(),
-            last_number: fuser::FUSE_ROOT_ID - 1,
+            last_number: ROOT_INODE - 1,
             has_untracked_changes: false,
         };
         this.remember(Vec::new());
@@ -64,7 +65,7 @@ impl Nodes {
     }
 
     pub(super) fn forget(&mut self, number: u64, lookups: u64) {
-        let Some(node) = self.get(number).filter(|_| number != fuser::FUSE_ROOT_ID) else {
+        let Some(node) = self.get(number).filter(|_| number != ROOT_INODE) else {
             return;
         };
         node.lookups = node.lookups.saturating_sub(lookups);

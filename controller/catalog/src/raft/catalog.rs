@@ -3,7 +3,7 @@
 //! Every change is proposed as a Raft entry. In a replicated cluster, the objects that a command registers are first
 //! *mirrored*: copied to the stores of enough other cluster members.
 
-use super::{storage::LogStore, time::CatalogTime, types::Raft};
+use super::{machine::Raft, storage::LogStore, time::CatalogTime};
 use crate::{
     Actor, CatalogView, Command, Proposal, Queries as _, Reply,
     blocking::blocking,
@@ -14,7 +14,11 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, RequestId};
 use holdfast_store::ObjectKind;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
+use openraft::{
+    ReadPolicy,
+    async_runtime::WatchReceiver as _,
+    errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError},
+};
 use std::{
     collections::BTreeSet,
     sync::{
@@ -28,8 +32,8 @@ use tokio::sync::watch;
 /// A proposal that takes this long is assumed to have lost its quorum.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pause before the leader asks its followers again to confirm a read.
-const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Pause before a read or a proposal is repeated, because a quorum has not confirmed the leader in time.
+const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Copies objects from the leader's primary store to the other members.
 #[async_trait::async_trait]
@@ -160,7 +164,7 @@ impl Catalog {
     /// Raft core, which blocks while the disk of its log is full.
     fn is_sole_voter(&self) -> bool {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let mut voters = metrics.membership_config.membership().voter_ids();
         self.has_confirmed_leadership.load(Ordering::Relaxed)
             && metrics.running_state.is_ok()
@@ -242,8 +246,21 @@ impl Catalog {
             command,
             replication,
         };
+        let write = async {
+            loop {
+                match self.raft.client_write(proposal.clone()).await {
+                    // The entry was not appended. A slow quorum may still renew the lease.
+                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
+                        if forward.reason == ForwardReason::LeaseExpired =>
+                    {
+                        tokio::time::sleep(QUORUM_RETRY_DELAY).await;
+                    }
+                    outcome => return outcome,
+                }
+            }
+        };
         // openraft runs in its own tasks, so cancelling this future does not undo the write.
-        let written = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(proposal))
+        let written = tokio::time::timeout(PROPOSE_TIMEOUT, write)
             .await
             .map_err(|_| self.timeout_error())?
             .map_err(|e| match e {
@@ -303,10 +320,10 @@ impl Catalog {
         }
         let confirmed = tokio::time::timeout(PROPOSE_TIMEOUT, async {
             loop {
-                match self.raft.ensure_linearizable().await {
-                    // openraft waits only one heartbeat interval for the followers, so retry until the timeout.
-                    Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
-                        tokio::time::sleep(READ_RETRY_DELAY).await
+                match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+                    // openraft waits only briefly for the followers, so retry until the timeout.
+                    Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                        tokio::time::sleep(QUORUM_RETRY_DELAY).await
                     }
                     outcome => return outcome.map_err(|error| Error::Unavailable(error.to_string())),
                 }
@@ -373,7 +390,7 @@ impl Catalog {
     /// The leader's node ID and the current term, as known to this node; `None` while there is no leader.
     pub fn leader(&self) -> Option<(u64, u64)> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics
             .current_leader
             .map(|leader| (leader, metrics.current_term))

@@ -3,9 +3,8 @@
 //! In this module, a *snapshot* is always a Raft snapshot (a dump of the catalog), never a backup of a source.
 
 use super::{
-    storage::storage_error,
     time::CatalogTime,
-    types::{Entry, SnapshotFile, StorageError, TypeConfig},
+    types::{Entry, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig},
 };
 use crate::{
     Queries, Reply,
@@ -16,13 +15,15 @@ use crate::{
     kv::{CatalogHash, Txn},
     store::{Applied, CatalogStore, LogId, Membership},
 };
+use futures::{Stream, TryStreamExt as _};
 use holdfast_core::{ErrorKind, HasKind as _};
 use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    storage::RaftStateMachine,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::Mutex;
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -31,6 +32,9 @@ use tokio::sync::watch;
 
 /// Delay before a catalog snapshot is retried, for example after the disk was full.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The running node.
+pub type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// The catalog as an openraft state machine.
 #[derive(Clone)]
@@ -47,7 +51,7 @@ pub struct Machine {
     /// Held while snapshot files are removed, or one is chosen and opened.
     files_lock: Arc<Mutex<()>>,
     /// The snapshot reported to openraft while there is no snapshot file; see [`Self::defer_snapshot`].
-    placeholder: Option<SnapshotMeta<u64, openraft::BasicNode>>,
+    placeholder: Option<SnapshotMeta>,
 }
 
 impl Machine {
@@ -110,7 +114,6 @@ impl Machine {
             self.placeholder = Some(SnapshotMeta {
                 last_log_id: purged,
                 last_membership: applied.membership,
-                snapshot_id: "deferred".into(),
             });
         }
         Ok(self.placeholder.is_some())
@@ -118,6 +121,14 @@ impl Machine {
 
     pub(super) fn set_catalog_time(&self, time: Arc<CatalogTime>) {
         *self.time.lock() = Some(time);
+    }
+
+    /// Applies entries on a blocking thread, and publishes the applied index.
+    async fn apply_entries(&self, entries: Vec<Entry>) -> io::Result<Vec<Reply>> {
+        let machine = self.clone();
+        let replies = blocking(move || machine.apply_batch(entries)).await?;
+        self.applied.send_replace(self.store.applied_index());
+        Ok(replies)
     }
 
     /// Applies entries to the catalog in one atomic write, and returns one reply per entry.
@@ -157,7 +168,7 @@ impl Machine {
         Ok(replies)
     }
 
-    fn build_snapshot_file(&self) -> Result<Snapshot<TypeConfig>> {
+    fn build_snapshot_file(&self) -> Result<Snapshot> {
         let _build_guard = self.build_lock.lock();
         tracing::debug!(target: "holdfast::phase", phase = "raft-snapshot-build", index = self.store.applied_index());
         let temp_path = self
@@ -174,7 +185,7 @@ impl Machine {
         self.remove_superseded()?;
         Ok(Snapshot {
             meta: snapshot_meta(&header),
-            snapshot: Box::new(SnapshotFile { path }),
+            snapshot: SnapshotFile { path },
         })
     }
 
@@ -218,7 +229,7 @@ impl Machine {
     ///
     /// # Errors
     /// `Corrupt` for an invalid file, or an I/O error.
-    pub fn accept(&self, incoming: &Path) -> Result<Snapshot<TypeConfig>> {
+    pub fn accept(&self, incoming: &Path) -> Result<Snapshot> {
         let header = dump::verify(incoming)?;
         std::fs::File::open(incoming)
             .and_then(|file| file.sync_all())
@@ -226,17 +237,17 @@ impl Machine {
         let path = self.rename_to_final(incoming, &header)?;
         Ok(Snapshot {
             meta: snapshot_meta(&header),
-            snapshot: Box::new(SnapshotFile { path }),
+            snapshot: SnapshotFile { path },
         })
     }
 
     /// Verifies the snapshot file at `from`, stores it in the snapshot directory, and replaces the catalog with its
     /// content.
-    fn install(&self, meta: &SnapshotMeta<u64, openraft::BasicNode>, from: &Path) -> Result<()> {
+    fn install(&self, meta: &SnapshotMeta, from: &Path) -> Result<()> {
         // Replacing the catalog would make a running build fail.
         let _build_guard = self.build_lock.lock();
         let header = dump::verify(from)?;
-        if header.applied.last != meta.last_log_id || header.snapshot_id != meta.snapshot_id {
+        if header.applied.last != meta.last_log_id {
             return Err(Error::corrupt(
                 "a received snapshot",
                 "it does not match the announced snapshot",
@@ -258,75 +269,60 @@ impl Machine {
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotData = SnapshotFile;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let applied = self.store.applied();
         Ok((applied.last, applied.membership))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Reply>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        let machine = self.clone();
-        let replies = blocking(ErrorSubject::StateMachine, ErrorVerb::Write, move || {
-            machine.apply_batch(entries)
-        })
-        .await?;
-        self.applied.send_replace(self.store.applied_index());
-        Ok(replies)
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        let replies = self.apply_entries(entries).await?;
+        for (responder, reply) in responders.into_iter().zip(replies) {
+            if let Some(responder) = responder {
+                responder.send(reply);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        let path = self.incoming_path();
-        Ok(Box::new(SnapshotFile { path }))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, openraft::BasicNode>,
-        snapshot: Box<SnapshotFile>,
-    ) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
         let machine = self.clone();
         let meta = meta.clone();
-        blocking(ErrorSubject::Snapshot(None), ErrorVerb::Write, move || {
-            machine.install(&meta, &snapshot.path)
-        })
-        .await?;
+        blocking(move || machine.install(&meta, &snapshot.path)).await?;
         if let Some(time) = &*self.time.lock() {
-            let latest_time = self
-                .store
-                .catalog_time()
-                .map_err(|e| storage_error(ErrorSubject::StateMachine, ErrorVerb::Read, &e.to_string()))?;
+            let latest_time = self.store.catalog_time().map_err(io::Error::other)?;
             time.observe(latest_time);
         }
         self.applied.send_replace(self.store.applied_index());
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let machine = self.clone();
-        blocking(ErrorSubject::Snapshot(None), ErrorVerb::Read, move || {
+        blocking(move || {
             let _files_guard = machine.files_lock.lock();
             let Some(path) = machine.applied_snapshots()?.pop() else {
                 // The placeholder's file does not exist; see `defer_snapshot`.
                 let path = machine.snapshot_dir.join("deferred");
                 return Ok(machine.placeholder.clone().map(|meta| Snapshot {
                     meta,
-                    snapshot: Box::new(SnapshotFile { path }),
+                    snapshot: SnapshotFile { path },
                 }));
             };
             let meta = snapshot_meta(DumpReader::open(&path)?.header());
             Ok(Some(Snapshot {
                 meta,
-                snapshot: Box::new(SnapshotFile { path }),
+                snapshot: SnapshotFile { path },
             }))
         })
         .await
@@ -334,7 +330,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         loop {
             let machine = self.clone();
             let built = tokio::task::spawn_blocking(move || machine.build_snapshot_file()).await;
@@ -349,36 +347,23 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
                 Ok(Err(error)) => error.to_string(),
                 Err(error) => error.to_string(),
             };
-            return Err(storage_error(
-                ErrorSubject::Snapshot(None),
-                ErrorVerb::Write,
-                &failure,
-            ));
+            return Err(io::Error::other(failure));
         }
     }
 }
 
-/// Runs `work` on a blocking thread, and converts a failure into an openraft error with `subject` and `verb`.
-async fn blocking<T: Send + 'static>(
-    subject: ErrorSubject<u64>,
-    verb: ErrorVerb,
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T, StorageError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(e)) => {
-            tracing::error!(error = %e, "the catalog failed");
-            Err(storage_error(subject, verb, &e.to_string()))
-        }
-        Err(e) => Err(storage_error(subject, verb, &e.to_string())),
-    }
+/// Runs `work` on a blocking thread. openraft stops the node after a failure.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?.map_err(|error| {
+        tracing::error!(%error, "the catalog failed");
+        io::Error::other(error)
+    })
 }
 
-fn snapshot_meta(header: &DumpHeader) -> SnapshotMeta<u64, openraft::BasicNode> {
+fn snapshot_meta(header: &DumpHeader) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: header.applied.last,
         last_membership: header.applied.membership.clone(),
-        snapshot_id: header.snapshot_id.clone(),
     }
 }
 

@@ -1,11 +1,11 @@
 //! A stub Raft network for a node that runs outside a cluster: every other node is unreachable.
 
-use super::types::{TypeConfig, Vote};
+use super::types::{Snapshot, SnapshotFile, TypeConfig, Vote};
 use openraft::{
-    BasicNode, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
-    error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
+    BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2,
+    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use std::future::Future;
 
@@ -28,7 +28,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 }
 
 impl Peer {
-    fn unreachable(&self) -> Unreachable {
+    fn unreachable(&self) -> Unreachable<TypeConfig> {
         Unreachable::new(&std::io::Error::other(format!(
             "node {} cannot be reached: this node has no transport",
             self.target
@@ -36,30 +36,32 @@ impl Peer {
     }
 }
 
-impl RaftNetwork<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for Peer {
+    type SnapshotData = SnapshotFile;
+
     async fn append_entries(
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, BasicNode, RaftError<u64>>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         Err(RPCError::Unreachable(self.unreachable()))
     }
 
     async fn vote(
         &mut self,
-        _request: VoteRequest<u64>,
+        _request: VoteRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RPCError<u64, BasicNode, RaftError<u64>>> {
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         Err(RPCError::Unreachable(self.unreachable()))
     }
 
     async fn full_snapshot(
         &mut self,
         _vote: Vote,
-        _snapshot: Snapshot<TypeConfig>,
+        _snapshot: Snapshot,
         _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         Err(StreamingError::Unreachable(self.unreachable()))
     }
 }

@@ -4,11 +4,11 @@
 
 use super::{
     catalog::Catalog,
-    machine::Machine,
+    machine::{Machine, Raft},
     network::Peers,
     storage::LogStore,
     time::CatalogTime,
-    types::{Raft, TypeConfig},
+    types::{Fatal, SnapshotFile, TypeConfig},
 };
 use crate::{
     Actor, Command, Queries,
@@ -17,7 +17,10 @@ use crate::{
     model::Meta,
 };
 use holdfast_core::{Clock, message};
-use openraft::{BasicNode, Config, RaftNetworkFactory, SnapshotPolicy};
+use openraft::{
+    BasicNode, Config, RaftNetworkFactory, SnapshotPolicy, async_runtime::WatchReceiver as _,
+    network::NetSnapshot,
+};
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 /// The leader's heartbeat interval. It is generous, because an fsync can take hundreds of milliseconds.
@@ -26,6 +29,8 @@ const HEARTBEAT_MS: u64 = 500;
 /// openraft also uses the value as the timeout of a vote request, so it must allow for the two fsyncs that a voter
 /// needs.
 pub const LEASE_MS: u64 = 1200;
+/// The pauses between attempts to reach a member: a constant delay, in the syntax of openraft.
+const RETRY_DELAYS: &str = "500ms 500ms 500ms";
 /// Number of entries that stay in the log although a snapshot covers them, for followers that lag slightly. openraft
 /// also retains the entries that it is currently sending.
 const ENTRIES_KEPT: u64 = 256;
@@ -75,7 +80,10 @@ impl Node {
         data_dir: &Path,
         options: NodeOptions,
         seed: Option<Meta>,
-        network: impl RaftNetworkFactory<TypeConfig>,
+        network: impl RaftNetworkFactory<
+            TypeConfig,
+            Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotFile>,
+        >,
     ) -> Result<Self> {
         let (raft_dir, catalog_dir, snapshot_dir) = (
             data_dir.join("raft"),
@@ -83,7 +91,7 @@ impl Node {
             data_dir.join("snapshots"),
         );
         // Both calls block while they read entire files.
-        let (mut log, mut machine) = tokio::task::spawn_blocking(move || -> Result<_> {
+        let (log, mut machine) = tokio::task::spawn_blocking(move || -> Result<_> {
             Ok((
                 LogStore::open(&raft_dir)?,
                 Machine::open(&catalog_dir, &snapshot_dir)?,
@@ -91,7 +99,6 @@ impl Node {
         })
         .await
         .map_err(|e| Error::Internal(e.to_string()))??;
-        log.require_reelection(options.id);
         let needs_snapshot = machine.defer_snapshot(log.purged())?;
 
         // Catalog time normally resumes no earlier than the last applied entry. But if the wall clock had jumped
@@ -156,10 +163,7 @@ impl Node {
 
     /// Initialises the catalog of a new cluster, unless it is already initialised for this cluster.
     async fn init_catalog(&self, raft: &Raft, meta: Meta) -> Result<()> {
-        raft.wait(Some(LEADER_TIMEOUT))
-            .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
-            .await
-            .map_err(|e| Error::Unavailable(e.to_string()))?;
+        wait_for_leader(raft).await?;
         match self.catalog.view().meta()? {
             Some(existing) if existing.cluster == meta.cluster => Ok(()),
             // `Init` is refused if the catalog belongs to another cluster.
@@ -203,9 +207,11 @@ fn raft_config() -> Config {
     Config {
         cluster_name: "holdfast".into(),
         heartbeat_interval: HEARTBEAT_MS,
-        // openraft has no pre-vote, so its own elections are disabled and the controller's `cluster::election`
-        // starts them.
+        // The controller's `cluster::leadership::election` starts elections, also after a restart, because it knows
+        // which members can serve.
         enable_elect: false,
+        enable_leader_restore: Some(false),
+        backoff: Some(RETRY_DELAYS.into()),
         election_timeout_min: LEASE_MS - 1,
         election_timeout_max: LEASE_MS,
         // Snapshots are triggered by bytes, not by the number of entries; see `build_snapshots`.
@@ -215,13 +221,22 @@ fn raft_config() -> Config {
     }
 }
 
-/// Starts an election at once if this node is the only voter, because no other node could become the leader.
+/// Makes this node the leader at once if it is the only voter, because no other node could become the leader.
 async fn elect_if_sole_voter(raft: &Raft, id: u64) -> Result<()> {
     let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
     if is_alone.await.map_err(stopped_error)? {
-        raft.trigger().elect().await.map_err(stopped_error)?;
+        raft.trigger().elect(false).await.map_err(stopped_error)?;
+        wait_for_leader(raft).await?;
     }
     Ok(())
+}
+
+async fn wait_for_leader(raft: &Raft) -> Result<()> {
+    raft.wait(Some(LEADER_TIMEOUT))
+        .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
+        .await
+        .map(drop)
+        .map_err(|e| Error::Unavailable(e.to_string()))
 }
 
 /// Builds a snapshot whenever enough bytes of entries have been written. openraft then purges the log up to the
@@ -261,7 +276,7 @@ async fn build_snapshots(
 
 /// Builds a snapshot and purges all entries up to `applied`. A follower that still needs one of them receives the
 /// snapshot.
-pub async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), openraft::error::Fatal<u64>> {
+pub async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), Fatal> {
     raft.trigger().snapshot().await?;
     let built = raft
         .wait(Some(SNAPSHOT_TIMEOUT))
@@ -307,18 +322,16 @@ async fn abort_on_failure(raft: Raft) {
 }
 
 /// Waits until the Raft core has stopped and returns the error; `None` after a regular shutdown.
-async fn wait_for_failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
+async fn wait_for_failure(raft: &Raft) -> Option<Fatal> {
     // If the core panics, the metrics channel closes without reporting an error. Only the next call to the core returns
     // the cause.
-    let _ = raft
-        .metrics()
-        .wait_for(|metrics| metrics.running_state.is_err())
-        .await;
+    let mut metrics = raft.metrics();
+    while metrics.borrow_watched().running_state.is_ok() && metrics.changed().await.is_ok() {}
     let error = raft.with_raft_state(|_| ()).await.err();
-    error.filter(|error| *error != openraft::error::Fatal::Stopped)
+    error.filter(|error| *error != Fatal::Stopped)
 }
 
-fn stopped_error(error: openraft::error::Fatal<u64>) -> Error {
+fn stopped_error(error: impl std::fmt::Display) -> Error {
     Error::Unavailable(format!("the Raft node stopped: {error}"))
 }
 

@@ -1,9 +1,9 @@
-//! openraft's log storage. A single thread does all writes and groups queued appends under one sync. It stops the
-//! process when the disk fails, because a node that cannot trust its log must not vote.
+//! openraft's log storage. A single thread does all writes. It stops the process when the disk fails, because a node
+//! that cannot trust its log must not vote.
 
 use super::{
-    log::{self, EntryPlace, Log},
-    types::{Entry, StorageError, TypeConfig, Vote},
+    log::{self, Log},
+    types::{Entry, TypeConfig, Vote},
 };
 use crate::{
     error::{Error, Result},
@@ -11,14 +11,14 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind, message};
 use openraft::{
-    ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader, StorageIOError,
-    storage::{LogFlushed, RaftLogStorage},
+    LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
     fmt::Debug,
     fs::{File, OpenOptions},
+    io,
     ops::{Bound, RangeBounds},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
@@ -30,10 +30,8 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Capacity of the write queue. openraft waits while it is full.
-const QUEUE_CAPACITY: usize = 256;
-/// Maximum number of appends that share one sync.
-const APPENDS_PER_SYNC_MAX: usize = 64;
+/// Capacity of the write queue. openraft waits for each write before it requests the next.
+const QUEUE_CAPACITY: usize = 1;
 /// Maximum number of entries read at a time.
 const READ_BATCH_ENTRIES: u64 = 512;
 /// A batch for a follower ends after this many bytes, so that a slow link makes steady progress.
@@ -43,21 +41,22 @@ const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 
 /// A request to the writer thread.
 enum Op {
-    /// Appends encoded entries, and invokes the callback once they are on disk.
-    Append(Vec<(LogId, Vec<u8>)>, LogFlushed<TypeConfig>),
+    /// Appends encoded entries.
+    Append(Vec<(LogId, Vec<u8>)>),
     /// Removes the entries from this index on.
-    Truncate(u64, oneshot::Sender<()>),
+    Truncate(u64),
     /// Removes the entries up to and including this one.
-    Purge(LogId, oneshot::Sender<()>),
+    Purge(LogId),
     /// Stores this node's vote.
-    Vote(Vote, oneshot::Sender<()>),
+    Vote(Vote),
 }
+
+/// A request, and the channel that reports when its result is on disk.
+type Submitted = (Op, oneshot::Sender<()>);
 
 /// State shared by the readers and the writer. Critical sections are short, and only the writer does I/O in them.
 struct Shared {
     log: Mutex<Log>,
-    // Entries that are queued but not yet on disk. They must already be readable.
-    pending: Mutex<BTreeMap<u64, Entry>>,
     written_bytes: AtomicU64,
     disk_full: AtomicBool,
     sync_millis: AtomicU64,
@@ -67,15 +66,11 @@ struct Shared {
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
-    ops: mpsc::Sender<Op>,
+    ops: mpsc::Sender<Submitted>,
     vote_path: PathBuf,
     /// The file that holds the commit index; see `save_committed`.
     committed_file: Arc<File>,
     committed_path: PathBuf,
-    /// The ID of the last entry, including entries that are not yet on disk.
-    last_log_id: Arc<Mutex<Option<LogId>>>,
-    /// This node's ID, if it must win a new election instead of resuming leadership after a restart.
-    reelection_node: Option<u64>,
 }
 
 impl LogStore {
@@ -101,7 +96,6 @@ impl LogStore {
         let last = log.last();
         let shared = Arc::new(Shared {
             log: Mutex::new(log),
-            pending: Mutex::new(BTreeMap::new()),
             written_bytes: AtomicU64::new(0),
             disk_full: AtomicBool::new(false),
             sync_millis: AtomicU64::new(0),
@@ -122,14 +116,9 @@ impl LogStore {
             vote_path,
             committed_file: Arc::new(committed),
             committed_path,
-            last_log_id: Arc::new(Mutex::new(last)),
-            reelection_node: None,
         };
         if let Some(committed) = store.load_committed()
-            && store
-                .last_log_id
-                .lock()
-                .is_none_or(|last| last.index < committed.index)
+            && last.is_none_or(|last| last.index < committed.index)
         {
             return Err(Error::corrupt(
                 "the Raft log",
@@ -177,13 +166,6 @@ impl LogStore {
         self.shared.log.lock().require_level(level)
     }
 
-    /// Forces a cluster member that was the leader to win a new election before it leads again. The commit index is not
-    /// synced to disk, so a restarted leader could otherwise serve stale reads. A single controller (cluster level 0)
-    /// is exempt.
-    pub(super) fn require_reelection(&mut self, id: u64) {
-        self.reelection_node = (self.level() > 0).then_some(id);
-    }
-
     pub(super) fn is_disk_nearly_full(&self) -> bool {
         self.is_disk_full() || super::reserve::is_nearly_full(&self.committed_path)
     }
@@ -194,12 +176,20 @@ impl LogStore {
     }
 
     /// Queues an operation for the writer thread and waits until it is complete.
-    async fn submit(&self, op: impl FnOnce(oneshot::Sender<()>) -> Op) -> Result<(), StorageError> {
+    async fn submit(&self, op: Op) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
-        let thread_exited =
-            || storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited");
-        self.ops.send(op(done)).await.map_err(|_| thread_exited())?;
+        let thread_exited = || io::Error::other("the log thread has exited");
+        self.ops.send((op, done)).await.map_err(|_| thread_exited())?;
         wait.await.map_err(|_| thread_exited())
+    }
+
+    /// Reads from the log on a blocking thread, because the writer holds the lock while it syncs.
+    async fn with_log<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Log) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let shared = self.shared.clone();
+        Ok(tokio::task::spawn_blocking(move || read(&shared.log.lock())).await?)
     }
 
     /// Reads the commit index; `None` if the file is missing or damaged. The file holds a 2-byte length, a 4-byte
@@ -219,7 +209,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(start) => start.saturating_add(1),
@@ -230,98 +220,57 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        if start >= end {
-            return Ok(Vec::new());
+        let places = self.with_log(move |log| log.places(start..end)).await?;
+        Ok(places.iter().map(|(_, place)| read_entry(place)).collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let end = end.min(start.saturating_add(READ_BATCH_ENTRIES));
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for (_, place) in self.with_log(move |log| log.places(start..end)).await? {
+            entries.push(read_entry(&place));
+            bytes += place.size();
+            if bytes >= READ_BATCH_BYTES {
+                break;
+            }
         }
-        // Read the pending entries first. Any entry that has left this map is already on disk.
-        let pending: BTreeMap<u64, Entry> = self
-            .shared
-            .pending
-            .lock()
-            .range(start..end)
-            .map(|(index, entry)| (*index, entry.clone()))
-            .collect();
-        let from_disk_end = pending.first_key_value().map_or(end, |(first, _)| *first);
-        let locations: Vec<(u64, EntryPlace)> = if start < from_disk_end {
-            let shared = self.shared.clone();
-            // The writer holds the lock while it syncs, so taking the lock can block.
-            tokio::task::spawn_blocking(move || shared.log.lock().places(start..from_disk_end))
-                .await
-                .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?
-        } else {
-            Vec::new()
-        };
-        let mut entries = Vec::with_capacity(locations.len() + pending.len());
-        for (_, location) in locations {
-            // A leader that continued after a failed read could corrupt its followers.
-            entries.push(location.read().unwrap_or_else(|e| abort_process(&e)));
-        }
-        entries.extend(pending.into_values());
         Ok(entries)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        let mut end = end.min(start.saturating_add(READ_BATCH_ENTRIES));
-        if end > start.saturating_add(1) {
-            let shared = self.shared.clone();
-            let locations = tokio::task::spawn_blocking(move || shared.log.lock().places(start..end))
-                .await
-                .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?;
-            // End the batch with the entry that reaches the size limit.
-            let mut bytes = 0;
-            for (index, location) in &locations {
-                bytes += location.size();
-                if bytes >= READ_BATCH_BYTES {
-                    end = index + 1;
-                    break;
-                }
-            }
-        }
-        self.try_get_log_entries(start..end).await
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        log::read_small(&self.vote_path).map_err(io::Error::other)
     }
+}
+
+/// A leader that continued after a failed read could corrupt its followers.
+fn read_entry(place: &log::EntryPlace) -> Entry {
+    place.read().unwrap_or_else(|e| abort_process(&e))
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let last_purged_log_id = {
-            let shared = self.shared.clone();
-            tokio::task::spawn_blocking(move || shared.log.lock().purged())
-                .await
-                .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?
-        };
-        Ok(LogState {
-            last_purged_log_id,
-            last_log_id: *self.last_log_id.lock(),
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        self.with_log(|log| LogState {
+            last_purged_log_id: log.purged(),
+            last_log_id: log.last(),
         })
+        .await
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        self.submit(|done| Op::Vote(*vote, done)).await
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote: Option<Vote> = log::read_small(&self.vote_path)
-            .map_err(|e| storage_error(ErrorSubject::Vote, ErrorVerb::Read, &e.to_string()))?;
-        // openraft resumes leadership if the node's vote for itself is marked as committed. Clear the mark if this
-        // node must win a new election.
-        Ok(vote.map(|vote| Vote {
-            committed: vote.committed && Some(vote.leader_id.node_id) != self.reelection_node,
-            ..vote
-        }))
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.submit(Op::Vote(*vote)).await
     }
 
     /// Writes the commit index in place, without a sync. Losing it is harmless, because it is determined again from the
     /// log. If it survives, `open` uses it to detect a log whose end is missing.
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let Some(committed) = committed else { return Ok(()) };
-        let failed = |text: String| storage_error(ErrorSubject::Store, ErrorVerb::Write, &text);
-        let content = crate::kv::encode(&committed).map_err(|e| failed(e.to_string()))?;
+        let content = crate::kv::encode(&committed).map_err(io::Error::other)?;
         let mut bytes = u16::try_from(content.len())
             .unwrap_or(u16::MAX)
             .to_le_bytes()
@@ -335,107 +284,56 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.load_committed())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    /// Returns only when the entries are on disk. This node therefore never commits or applies an entry that its own log
+    /// could lose, which `open` relies on. Proposals that arrive in the meantime share the next sync.
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut encoded = Vec::new();
-        {
-            let mut pending = self.shared.pending.lock();
-            for entry in entries {
-                let bytes = log::encode_entry(&entry)
-                    .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Write, &e.to_string()))?;
-                encoded.push((entry.log_id, bytes));
-                pending.insert(entry.log_id.index, entry);
-            }
-        }
-        if let Some((newest, _)) = encoded.last() {
-            *self.last_log_id.lock() = Some(*newest);
-        }
-        self.ops
-            .send(Op::Append(encoded, callback))
-            .await
-            .map_err(|_| storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited"))
-    }
-
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.submit(|done| Op::Truncate(log_id.index, done)).await?;
-        let shared = self.shared.clone();
-        let last = tokio::task::spawn_blocking(move || shared.log.lock().last())
-            .await
-            .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?;
-        *self.last_log_id.lock() = last;
+        let encoded: Result<Vec<_>> = entries
+            .into_iter()
+            .map(|entry| Ok((entry.log_id, log::encode_entry(&entry)?)))
+            .collect();
+        self.submit(Op::Append(encoded.map_err(io::Error::other)?))
+            .await?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.submit(|done| Op::Purge(log_id, done)).await?;
-        let mut last = self.last_log_id.lock();
-        if last.is_none_or(|last| last.index < log_id.index) {
-            *last = Some(log_id);
-        }
-        Ok(())
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        self.submit(Op::Truncate(last_kept.next_index())).await
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.submit(Op::Purge(log_id)).await
     }
 }
 
 /// The writer thread, which performs all queued writes.
 struct Writer {
     shared: Arc<Shared>,
-    queue: mpsc::Receiver<Op>,
+    queue: mpsc::Receiver<Submitted>,
     vote_path: PathBuf,
 }
 
 impl Writer {
     fn run(mut self) {
-        // Combining appends can dequeue an operation of another kind, which then waits in `next`.
-        let mut next = self.queue.blocking_recv();
-        while let Some(op) = next.take() {
+        while let Some((op, done)) = self.queue.blocking_recv() {
             match op {
-                Op::Append(entries, callback) => {
-                    // Combine the appends that are already queued, so that they share one sync.
-                    let mut batch = entries;
-                    let mut callbacks = vec![callback];
-                    while callbacks.len() < APPENDS_PER_SYNC_MAX {
-                        match self.queue.try_recv() {
-                            Ok(Op::Append(more, callback)) => {
-                                batch.extend(more);
-                                callbacks.push(callback);
-                            }
-                            Ok(other) => {
-                                next = Some(other);
-                                break;
-                            }
-                            Err(_) => break,
-                        }
-                    }
-                    self.append(&batch);
-                    for callback in callbacks {
-                        callback.log_io_completed(Ok(()));
-                    }
-                }
-                Op::Truncate(index, done) => {
-                    self.write_retrying_while_full(|log| log.truncate(index));
-                    // The caller may have stopped waiting. The operation is complete either way.
-                    let _ = done.send(());
-                }
-                Op::Purge(upto, done) => {
-                    self.write_retrying_while_full(|log| log.purge(upto));
-                    let _ = done.send(());
-                }
-                Op::Vote(vote, done) => {
-                    let path = self.vote_path.clone();
-                    self.write_retrying_while_full(|_| log::write_small(&path, &vote));
-                    let _ = done.send(());
+                Op::Append(entries) => self.append(&entries),
+                Op::Truncate(index) => self.write_retrying_while_full(|log| log.truncate(index)),
+                Op::Purge(upto) => self.write_retrying_while_full(|log| log.purge(upto)),
+                Op::Vote(vote) => {
+                    self.write_retrying_while_full(|_| log::write_small(&self.vote_path, &vote))
                 }
             }
-            if next.is_none() {
-                next = self.queue.blocking_recv();
-            }
+            // The caller may have stopped waiting. The operation is complete either way.
+            let _ = done.send(());
         }
     }
 
@@ -451,10 +349,6 @@ impl Writer {
         self.shared
             .written_bytes
             .fetch_add(bytes as u64, Ordering::Relaxed);
-        let mut pending = self.shared.pending.lock();
-        for (id, _) in batch {
-            pending.remove(&id.index);
-        }
     }
 
     /// Runs `write`, and retries it while the disk is full. Any other failure aborts the process.
@@ -490,10 +384,4 @@ fn abort_process(error: &Error) -> ! {
     tracing::error!(%error, "the Raft log failed; exiting");
     message!("holdfast-controller: the Raft log failed; exiting: {error}");
     std::process::abort();
-}
-
-pub(super) fn storage_error(subject: ErrorSubject<u64>, verb: ErrorVerb, text: &str) -> StorageError {
-    StorageError::IO {
-        source: StorageIOError::new(subject, verb, &std::io::Error::other(text.to_owned())),
-    }
 }

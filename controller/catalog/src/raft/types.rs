@@ -1,25 +1,32 @@
 //! The controller's type configuration for openraft, and aliases of openraft's generic types.
 
 use crate::{Proposal, Reply};
-use std::path::PathBuf;
+use openraft::type_config::alias;
+use std::{fmt, path::PathBuf};
 
 openraft::declare_raft_types!(
-    /// Requests are proposals, responses are replies, and snapshots are files.
+    /// Requests are proposals, and responses are replies.
     pub TypeConfig:
         D = Proposal,
         R = Reply,
         NodeId = u64,
         Node = openraft::BasicNode,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = SnapshotFile,
 );
 
-pub type Entry = openraft::Entry<TypeConfig>;
-pub type Vote = openraft::Vote<u64>;
-/// A storage error, which is fatal to the node.
-pub type StorageError = openraft::StorageError<u64>;
-/// The running node.
-pub type Raft = openraft::Raft<TypeConfig>;
+pub type Entry = alias::EntryOf<TypeConfig>;
+pub type Payload = alias::EntryPayloadOf<TypeConfig>;
+pub type Vote = alias::VoteOf<TypeConfig>;
+pub type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
+pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+/// The reason why a node has stopped.
+pub type Fatal = openraft::errors::Fatal<TypeConfig>;
+
+/// The text in openraft's log messages. It omits the command, which may hold keys.
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "proposal at {}", self.time)
+    }
+}
 
 /// A snapshot stored as one file, which is verified when it is read.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -44,7 +44,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: MountArgs) -> Result<
             source: address.source.clone(),
         };
         let chosen = list.choose(&address)?;
-        serve(list, Some(chosen).filter(|_| !shows_all), args).await
+        serve(list, (!shows_all).then_some(chosen), args).await
     } else {
         let cluster = connect(config_dir).await?;
         let address = selector.resolve(&cluster).await?;
@@ -55,7 +55,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: MountArgs) -> Result<
             cluster,
             source: address.source,
         };
-        serve(list, Some(chosen.id).filter(|_| !shows_all), args).await
+        serve(list, (!shows_all).then_some(chosen.id), args).await
     }
 }
 

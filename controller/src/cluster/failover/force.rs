@@ -10,18 +10,17 @@ use crate::{
         Actor, Command, Proposal, Queries as _,
         model::{Member, Roster},
         split::{self, Split, SplitChange},
-        store::LogId,
+        store::{LeaderId, LogId},
     },
     cluster::{member::LocalMember, membership::directory::Directory, network::peers::SILENCE_MAX},
     error::{Error, Result},
-    raft::types::{Entry, TypeConfig, Vote},
+    raft::types::{Entry, Payload, Vote},
     storage::objects,
 };
 use holdfast_core::cluster_generation;
 use holdfast_proto::v1;
 use openraft::{
-    BasicNode, CommittedLeaderId, EntryPayload, Membership,
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    BasicNode, EntryPayload, Membership, async_runtime::WatchReceiver as _, raft::AppendEntriesRequest,
     storage::RaftLogStorage as _,
 };
 use std::{
@@ -105,6 +104,7 @@ impl LocalMember {
 
         // Step 2: commit a membership of one, and the catalog change.
         let nodes = BTreeMap::from([(self.id(), BasicNode::new(&local_member.peer.address))]);
+        let membership = Membership::new(vec![BTreeSet::from([self.id()])], nodes).map_err(unavailable)?;
         let proposal = Proposal {
             request: None,
             time: self.catalog.now(),
@@ -120,7 +120,7 @@ impl LocalMember {
             replication: Default::default(),
         };
         let payloads = [
-            EntryPayload::Membership(Membership::new(vec![BTreeSet::from([self.id()])], nodes)),
+            EntryPayload::Membership(membership),
             EntryPayload::Normal(proposal),
         ];
         let index = self.commit_alone(payloads).await?;
@@ -136,14 +136,19 @@ impl LocalMember {
                 self.name
             )));
         }
-        self.catalog.raft().trigger().elect().await.map_err(unavailable)
+        self.catalog
+            .raft()
+            .trigger()
+            .elect(false)
+            .await
+            .map_err(unavailable)
     }
 
     /// Ends this member's leadership by simulating an empty append from a leader of the next term. openraft steps down
     /// only when it sees such a leader.
     pub(crate) async fn step_down(&self) -> Result<()> {
         let raft = self.catalog.raft();
-        let term = raft.server_metrics().borrow().vote.leader_id.term + 1;
+        let term = raft.server_metrics().borrow_watched().vote.leader_id.term + 1;
         let request = AppendEntriesRequest {
             vote: Vote::new_committed(term, FORCING_NODE),
             prev_log_id: None,
@@ -194,9 +199,9 @@ impl LocalMember {
     }
 
     /// Appends entries in one write and commits the whole log. Returns the last index.
-    async fn commit_alone(&self, payloads: [EntryPayload<TypeConfig>; 2]) -> Result<u64> {
+    async fn commit_alone(&self, payloads: [Payload; 2]) -> Result<u64> {
         let raft = self.catalog.raft();
-        let term = raft.server_metrics().borrow().vote.leader_id.term + TERM_STEP;
+        let term = raft.server_metrics().borrow_watched().vote.leader_id.term + TERM_STEP;
         let append = |prev_log_id: Option<LogId>, entries: Vec<Entry>| async move {
             let request = AppendEntriesRequest {
                 vote: Vote::new_committed(term, FORCING_NODE),
@@ -204,10 +209,8 @@ impl LocalMember {
                 leader_commit: entries.last().map(|entry| entry.log_id),
                 entries,
             };
-            match raft.append_entries(request).await.map_err(unavailable)? {
-                AppendEntriesResponse::Success => Ok(()),
-                _ => Err(unavailable("the Raft log changed during the failover")),
-            }
+            let appended = raft.append_entries(request).await.map_err(unavailable)?;
+            appended.map_err(|_| unavailable("the Raft log changed during the failover"))
         };
         // This empty append raises the node's term, so that no other leader can append before the entries below.
         append(None, Vec::new()).await?;
@@ -217,7 +220,13 @@ impl LocalMember {
             .into_iter()
             .zip(first..)
             .map(|(payload, index)| Entry {
-                log_id: LogId::new(CommittedLeaderId::new(term, FORCING_NODE), index),
+                log_id: LogId::new(
+                    LeaderId {
+                        term,
+                        node_id: FORCING_NODE,
+                    },
+                    index,
+                ),
                 payload,
             })
             .collect();

@@ -55,7 +55,10 @@ mod tests {
     /// The report of instance 7, whose log and catalog end at `index`. `reaches` is the instance that answers it at the
     /// address of member 1.
     fn member(index: u64, reaches: Option<u64>) -> Report {
-        let last = Some(LogId::new(Default::default(), index));
+        let last = Some(LogId::new(
+            crate::catalog::store::LeaderId { term: 0, node_id: 0 },
+            index,
+        ));
         Report {
             instance: 7,
             instances: Some(reaches.map(|instance| (1, instance)).into_iter().collect()),

@@ -1,7 +1,7 @@
 //! Pure functions that decide which member starts an election, and when.
 //!
-//! A member campaigns only if a majority sees no leader and would vote for it. This replaces the pre-vote phase that
-//! openraft lacks: an isolated member never raises its term, so it cannot disrupt the cluster when it returns.
+//! A member campaigns only if a majority sees no leader and would vote for it. An isolated member therefore never
+//! raises its term, so it cannot disrupt the cluster when it returns.
 
 use crate::{cluster::network::protocol::Report, raft::node::LEASE_MS};
 use std::{
@@ -65,11 +65,11 @@ pub(crate) fn campaign_delay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::store::LogId;
+    use crate::catalog::store::{LeaderId, LogId};
 
     fn member(last_index: u64, can_serve: bool) -> Report {
         Report {
-            last_log: Some(LogId::new(Default::default(), last_index)),
+            last_log: Some(LogId::new(LeaderId { term: 0, node_id: 0 }, last_index)),
             can_serve,
             ..Report::default()
         }

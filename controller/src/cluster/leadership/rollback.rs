@@ -8,11 +8,15 @@ use super::election::{TURN, is_quorum};
 use crate::{
     blocking::blocking,
     catalog::{durable, store::LogId},
-    cluster::{member::LocalMember, network::peers::POLL_INTERVAL},
+    cluster::{
+        member::LocalMember,
+        network::{peers::POLL_INTERVAL, protocol::AppendReply},
+    },
     error::{Error, Result},
     raft::types::{TypeConfig, Vote},
 };
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use std::sync::Arc;
 use tokio::time::sleep;
 
@@ -53,21 +57,27 @@ impl LocalMember {
 
     /// Passes a leader's entries to Raft, unless they belong to another history. openraft would panic, or apply them on
     /// top of this member's catalog.
-    pub(crate) async fn append(
-        &self,
-        request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<u64>> {
+    pub(crate) async fn append(&self, request: AppendEntriesRequest<TypeConfig>) -> Result<AppendReply> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let sent: Vec<LogId> = request.prev_log_id.into_iter().chain(entries).collect();
         let leader_log_ids = sent.iter().copied().chain(request.leader_commit);
         let applied = self.check_history(request.vote, leader_log_ids).await?;
         let response = self.catalog.raft().append_entries(request).await;
-        let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;
-        // This leader's log includes the last entry applied here, so the fork has ended.
-        if matches!(response, AppendEntriesResponse::Success) && sent.last().copied() >= applied {
-            self.set_forked(false).await?;
+        let last = sent.last().copied();
+        match response.map_err(|error| Error::Unavailable(error.to_string()))? {
+            Ok(accepted) if accepted < last => {
+                Err(Error::Internal("Raft accepted only a part of the entries".into()))
+            }
+            Ok(_) => {
+                // This leader's log includes the last entry applied here, so the fork has ended.
+                if last >= applied {
+                    self.set_forked(false).await?;
+                }
+                Ok(AppendReply::Success)
+            }
+            Err(AppendError::Conflict { .. }) => Ok(AppendReply::Conflict),
+            Err(AppendError::HigherVote(vote)) => Ok(AppendReply::HigherVote(vote)),
         }
-        Ok(response)
     }
 
     /// Refuses a catalog snapshot if it belongs to another history, or if this member is already forked.
@@ -89,7 +99,7 @@ impl LocalMember {
     ) -> Result<Option<LogId>> {
         let (own_vote, applied) = {
             let metrics = self.catalog.raft().metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             (metrics.vote, metrics.last_applied)
         };
         // A request from a deposed leader proves no fork: such a leader may lack committed entries, and Raft refuses it
@@ -152,11 +162,11 @@ fn forked_error() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::CommittedLeaderId;
+    use crate::catalog::store::LeaderId;
 
     #[test]
     fn entries_of_another_history_are_recognised() {
-        let id = |term, index| LogId::new(CommittedLeaderId::new(term, 1), index);
+        let id = |term, index| LogId::new(LeaderId { term, node_id: 1 }, index);
         for same in [id(3, 9), id(3, 10), id(3, 11), id(2, 9), id(4, 11)] {
             assert!(can_share_log(id(3, 10), same), "{same}");
         }

@@ -140,8 +140,8 @@ impl Supervisor {
     }
 }
 
-/// Hands leadership over to `successor`. openraft cannot transfer leadership, so the leader stops its heartbeats and
-/// names a successor, which campaigns once the lease expires.
+/// Hands leadership over to `successor`. The leader stops its heartbeats and names the successor, which campaigns
+/// once the lease expires.
 pub(crate) async fn hand_over(member: &LocalMember, successor: u64) {
     let raft = member.catalog.raft();
     tracing::info!(node = successor, "handing leadership over");

@@ -22,8 +22,9 @@ pub(crate) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
 pub(crate) enum Request {
     /// Answered with a [`Report`].
     Report,
+    /// Answered with an [`AppendReply`].
     Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<u64>),
+    Vote(VoteRequest<TypeConfig>),
     /// Writes a committed root object to the member's store.
     StoreRoot(PendingRoot),
     /// Answered with a certificate signing request for the member's issuing CA.
@@ -42,6 +43,17 @@ pub(crate) enum Request {
     FindUnused(Vec<String>),
     /// Adds keys for stored secrets.
     InstallSettingsKeys(String),
+}
+
+/// A member's answer to a request that replicates Raft log entries.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum AppendReply {
+    /// It has all entries of the request.
+    Success,
+    /// It lacks the entry that precedes them.
+    Conflict,
+    /// It knows of a later leader or candidate.
+    HigherVote(Vote),
 }
 
 /// A call that concerns stream tails.

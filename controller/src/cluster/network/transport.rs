@@ -4,25 +4,24 @@
 
 use super::{
     peers::{Peers, STALL_TIMEOUT},
-    protocol::{PushHeader, Request, encode},
+    protocol::{AppendReply, PushHeader, Request, encode},
 };
 use crate::{
     catalog::store::LogId,
     error::{Error, Result},
-    raft::types::{TypeConfig, Vote},
+    raft::types::{Snapshot, SnapshotFile, TypeConfig, Vote},
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use holdfast_core::limits;
-use holdfast_proto::v1::PeerFrame;
+use holdfast_core::{ErrorKind, HasKind as _, limits};
 use openraft::{
-    BasicNode, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
-    error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
+    BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2,
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio_util::{io::ReaderStream, task::AbortOnDropHandle};
+use tokio_util::io::ReaderStream;
 
 /// Timeout for a follower to install a catalog snapshot after receiving its last byte.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -31,7 +30,7 @@ const SLOWEST_RATE: u64 = 16 * 1024;
 /// Maximum size of an append that crosses the slowest link well within one heartbeat interval.
 const SMALL_APPEND_MAX: usize = 4 * 1024;
 
-type RpcError = RPCError<u64, BasicNode, RaftError<u64>>;
+type RpcError = RPCError<TypeConfig>;
 
 #[derive(Clone)]
 pub(crate) struct Transport {
@@ -47,16 +46,6 @@ type Acknowledged = (Vote, Option<LogId>);
 pub(crate) struct Link {
     transport: Transport,
     target: u64,
-    /// A large append whose reply openraft has not received yet.
-    large_append: Option<(Batch, AbortOnDropHandle<Result<AppendEntriesResponse<u64>>>)>,
-}
-
-/// The range of Raft log entries in an append: those after `previous`, up to and including `last`.
-#[derive(Clone, Copy)]
-struct Batch {
-    vote: Vote,
-    previous: Option<LogId>,
-    last: Option<LogId>,
 }
 
 impl Transport {
@@ -75,7 +64,6 @@ impl RaftNetworkFactory<TypeConfig> for Transport {
         Link {
             transport: self.clone(),
             target,
-            large_append: None,
         }
     }
 }
@@ -94,83 +82,70 @@ impl Transport {
             *known = (vote, last);
         }
     }
-
-    /// Sends an encoded append, and records what the member has acknowledged.
-    async fn append(
-        self,
-        target: u64,
-        batch: Batch,
-        frame: PeerFrame,
-        is_large: bool,
-    ) -> Result<AppendEntriesResponse<u64>> {
-        let acknowledged = self.last_acknowledged(target, batch.vote);
-        let timeout = STALL_TIMEOUT + Duration::from_secs(frame.payload.len() as u64 / SLOWEST_RATE);
-        let response = self.peers.append(target, frame, is_large, timeout).await?;
-        match response {
-            AppendEntriesResponse::Success => self.acknowledge(target, batch.vote, batch.last),
-            // The member lacks an entry that it has acknowledged, so its disk was rolled back. Return an error instead
-            // of the conflict: Raft is unsafe with such a member, and openraft asserts that there is none.
-            AppendEntriesResponse::Conflict if batch.previous <= acknowledged => {
-                self.peers.reverted.lock().insert(target);
-                return Err(Error::corrupt("the member's Raft log", "it was rolled back"));
-            }
-            _ => {}
-        }
-        Ok(response)
-    }
 }
 
 impl Link {
-    /// Sends an append. openraft cancels an append after one heartbeat interval and repeats it, so a batch that takes
-    /// longer would never arrive. A large batch therefore continues in a task, and the repeated call waits for that
-    /// task.
+    /// Sends an append, and records what the member has acknowledged. A small append must be answered within `timeout`.
     async fn append(
-        &mut self,
+        &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<u64>> {
-        let (vote, previous) = (request.vote, request.prev_log_id);
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let batch = Batch { vote, previous, last };
-        let is_repeated = |sent: &Batch| (sent.vote, sent.previous) == (vote, previous) && sent.last <= last;
-        let (sent, task) = match &mut self.large_append {
-            Some((sent, task)) if is_repeated(sent) => (*sent, task),
-            large_append => {
-                let frame = encode(&Request::Append(request))?;
-                // An append to an unreachable member never counts as large. Its task would wait a long time on the dead
-                // connection, and delay replication once the member is back.
-                let is_large = frame.payload.len() > SMALL_APPEND_MAX
-                    && self.transport.peers.reachable().contains_key(&self.target);
-                let append = self.transport.clone().append(self.target, batch, frame, is_large);
-                if !is_large {
-                    return append.await;
-                }
-                let task = AbortOnDropHandle::new(tokio::spawn(append));
-                (batch, &mut large_append.insert((batch, task)).1)
-            }
+        timeout: Duration,
+    ) -> Result<AppendResult<TypeConfig>> {
+        let Self { transport, target } = self;
+        let (vote, previous, last) = (request.vote, request.prev_log_id, request.last_log_id());
+        let frame = encode(&Request::Append(request))?;
+        // An append to an unreachable member never counts as large. It would wait a long time on the dead connection,
+        // and delay replication once the member is back.
+        let is_large =
+            frame.payload.len() > SMALL_APPEND_MAX && transport.peers.reachable().contains_key(target);
+        let timeout = if is_large {
+            STALL_TIMEOUT + Duration::from_secs(frame.payload.len() as u64 / SLOWEST_RATE)
+        } else {
+            timeout
         };
-        let outcome = task.await;
-        self.large_append = None;
-        match outcome.map_err(|error| Error::Internal(error.to_string()))?? {
-            // The repeated request has more entries than the batch that the task has sent.
-            AppendEntriesResponse::Success if sent.last < last => {
-                Ok(AppendEntriesResponse::PartialSuccess(sent.last))
+        let acknowledged = transport.last_acknowledged(*target, vote);
+        match transport.peers.append(*target, frame, is_large, timeout).await? {
+            AppendReply::Success => {
+                transport.acknowledge(*target, vote, last);
+                Ok(Ok(last))
             }
-            response => Ok(response),
+            AppendReply::HigherVote(higher) => Ok(Err(AppendError::HigherVote(higher))),
+            AppendReply::Conflict => match previous {
+                Some(log_id) if previous > acknowledged => {
+                    Ok(Err(AppendError::Conflict { log_id, hint: None }))
+                }
+                // The member lacks an entry that it has acknowledged, so its disk was rolled back. Return an error
+                // instead of the conflict: Raft is unsafe with such a member, and openraft asserts that there is none.
+                _ => {
+                    transport.peers.reverted.lock().insert(*target);
+                    Err(Error::corrupt("the member's Raft log", "it was rolled back"))
+                }
+            },
         }
     }
 }
 
-impl RaftNetwork<TypeConfig> for Link {
+impl RaftNetworkV2<TypeConfig> for Link {
+    type SnapshotData = SnapshotFile;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let response = self.append(request).await;
-        response.map_err(|error| Unreachable::new(&error).into())
+        option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
+        let response = self.append(request, option.hard_ttl()).await;
+        response.map_err(|error| match error.kind() {
+            // The attempt has already taken its time, so openraft repeats it without a pause.
+            ErrorKind::Timeout => NetworkError::new(&error).into(),
+            _ => Unreachable::new(&error).into(),
+        })
     }
 
-    async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Result<VoteResponse<u64>, RpcError> {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let peers = &self.transport.peers;
         let reply = async {
             peers
@@ -183,10 +158,10 @@ impl RaftNetwork<TypeConfig> for Link {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<TypeConfig>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let (peers, path) = (&self.transport.peers, snapshot.snapshot.path);
         let send = async {
             let file = tokio::fs::File::open(&path)
@@ -204,7 +179,7 @@ impl RaftNetwork<TypeConfig> for Link {
                 )
                 .await
         };
-        let sent: Result<SnapshotResponse<u64>> = tokio::select! {
+        let sent: Result<SnapshotResponse<TypeConfig>> = tokio::select! {
             closed = cancel => return Err(closed.into()),
             sent = peers.while_reachable(self.target, send) => sent,
         };

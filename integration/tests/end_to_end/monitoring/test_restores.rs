@@ -89,7 +89,7 @@ impl Fixture {
                 self.advance(10);
                 return None;
             }
-            Some(tests[0]["state"].clone()).filter(|_| !tests[0]["finished_at"].is_null())
+            (!tests[0]["finished_at"].is_null()).then(|| tests[0]["state"].clone())
         })
     }
 

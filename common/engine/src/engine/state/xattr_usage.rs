@@ -48,9 +48,7 @@ impl LargeXattrUsage {
         let len = Self::counted_len(entry);
         if len > 0 {
             let subtract = |total: usize| Some(total.saturating_sub(len));
-            let _ = self
-                .0
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+            let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
         }
     }
 

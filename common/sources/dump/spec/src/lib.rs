@@ -55,7 +55,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
         drill_options,
         help: Help {
             about: "PostgreSQL dumps and single tables",
-            options: "into into-database at before latest accept-loss database table where triggers as replace globals no-owner \
+            options: "into into-database at before latest accept-loss database table where triggers republish as replace globals no-owner \
                       search-path jobs password-file tls-ca-file",
             examples: &[
                 "# One database of a PostgreSQL dump, under another name",

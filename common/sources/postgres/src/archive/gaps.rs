@@ -427,7 +427,7 @@ mod tests {
             for (number, first, more) in archived {
                 archive.insert_run(run(number, first, first + more)).unwrap();
             }
-            let needs = needs(from, Some(from + len).filter(|_| !open));
+            let needs = needs(from, (!open).then_some(from + len));
             let coverage = archive.coverage(&needs);
             let is_missing = |timeline, number: u64| {
                 coverage.missing.iter().any(|run| run.timeline == timeline && (run.first..=run.last).contains(&number))

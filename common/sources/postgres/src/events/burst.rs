@@ -52,8 +52,10 @@ pub(super) struct Shape {
 
 impl Shape {
     fn of(commit: &Commit) -> Option<Self> {
-        let tables = Some(&commit.tables)
-            .filter(|_| commit.schema_change.is_none() && commit.undo_marker.is_none())?;
+        if commit.schema_change.is_some() || commit.undo_marker.is_some() {
+            return None;
+        }
+        let tables = &commit.tables;
         let has_lost = |name: &Vec<u8>| tables.get(name).is_some_and(|table| table.rows.deleted > 0);
         let thinned = tables.iter().filter(|(name, _)| has_lost(name));
         let parents = thinned.clone().filter(|(name, table)| {

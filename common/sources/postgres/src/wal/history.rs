@@ -342,7 +342,7 @@ mod tests {
         fn legs_are_contiguous_and_match_each_bytes_timeline(
             history in histories(), from in 0..1000_u64, len in 0..1000_u64, open: bool,
         ) {
-            let (from, to) = (Lsn(from), Some(Lsn(from + len)).filter(|_| !open));
+            let (from, to) = (Lsn(from), (!open).then_some(Lsn(from + len)));
             let legs = history.legs(history.timeline_at(from), from, to).unwrap();
             prop_assert_eq!(legs.is_empty(), to == Some(from));
             prop_assert_eq!(legs.first().map_or(from, |leg| leg.from), from);

@@ -1,12 +1,12 @@
 //! Fault tests of the Raft log: any damage to its files yields an error or a valid prefix of the entries.
 
 use super::*;
-use crate::{Actor, Command, Proposal};
-use openraft::{CommittedLeaderId, EntryPayload};
+use crate::{Actor, Command, Proposal, store::LeaderId};
+use openraft::EntryPayload;
 use proptest::prelude::*;
 
 fn log_id(term: u64, index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(term, 1), index)
+    LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
 fn entry(term: u64, index: u64) -> Entry {
@@ -274,10 +274,10 @@ fn a_raised_level_survives_purges_and_locks_older_programs_out() {
     // Releases that predate cluster levels read the file in this way.
     let read_as_old_release = || read_small::<Option<LogId>>(&dir.path().join(PURGED_FILE));
     let mut log = Log::open(dir.path()).unwrap();
-    log.purge(LogId::new(Default::default(), 1)).unwrap();
+    log.purge(log_id(0, 1)).unwrap();
     assert!(read_as_old_release().is_ok());
     log.raise_level(CLUSTER_LEVEL).unwrap();
-    log.purge(LogId::new(Default::default(), 2)).unwrap();
+    log.purge(log_id(0, 2)).unwrap();
     assert!(
         read_as_old_release()
             .unwrap_err()
@@ -299,7 +299,7 @@ fn a_single_controller_locks_out_older_programs_without_becoming_a_member() {
     assert!(version() > 2);
     let mut log = Log::open(dir.path()).unwrap();
     assert_eq!(log.level(), 0);
-    log.purge(LogId::new(Default::default(), 1)).unwrap();
+    log.purge(log_id(0, 1)).unwrap();
     assert!(version() > 2);
     log.raise_level(2).unwrap();
     log.require_level(2).unwrap();

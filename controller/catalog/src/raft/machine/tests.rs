@@ -2,22 +2,18 @@
 //! ones.
 
 use super::*;
-use crate::{
-    Actor, Command, Proposal,
-    model::Meta,
-    raft::{storage::LogStore, types::StorageError},
-};
+use crate::{Actor, Command, Proposal, model::Meta, raft::storage::LogStore, store::LeaderId};
 use holdfast_core::ClusterId;
 use openraft::{
-    CommittedLeaderId,
-    testing::{StoreBuilder, Suite},
+    StorageError,
+    testing::log::{StoreBuilder, Suite},
 };
 use tempfile::TempDir;
 
 struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = LogStore::open(&dir.path().join("raft")).unwrap();
         let machine = open(&dir);
@@ -29,9 +25,9 @@ fn open(dir: &TempDir) -> Machine {
     Machine::open(&dir.path().join("catalog"), &dir.path().join("snapshots")).unwrap()
 }
 
-#[test]
-fn passes_the_suite_of_openraft() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test(flavor = "multi_thread")]
+async fn passes_the_suite_of_openraft() {
+    Suite::test_all(Builder).await.unwrap();
 }
 
 fn entry(index: u64, command: Command) -> Entry {
@@ -47,7 +43,7 @@ fn entry(index: u64, command: Command) -> Entry {
         command,
     };
     Entry {
-        log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+        log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index),
         payload: EntryPayload::Normal(proposal),
     }
 }
@@ -88,7 +84,7 @@ async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (expected, at_snapshot) = {
         let mut machine = open(&dir);
-        machine.apply(entries(8)).await.unwrap();
+        machine.apply_entries(entries(8)).await.unwrap();
         let at_snapshot = machine.store.index_and_hash();
         machine
             .get_snapshot_builder()
@@ -96,7 +92,10 @@ async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
             .build_snapshot()
             .await
             .unwrap();
-        machine.apply(vec![entry(9, Command::GcBegin)]).await.unwrap();
+        machine
+            .apply_entries(vec![entry(9, Command::GcBegin)])
+            .await
+            .unwrap();
         (machine.store.index_and_hash(), at_snapshot)
     };
     // An intact catalog is not rebuilt.
@@ -104,10 +103,13 @@ async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
     // The catalog is missing.
     std::fs::remove_dir_all(dir.path().join("catalog")).unwrap();
     {
-        let mut machine = open(&dir);
+        let machine = open(&dir);
         assert_eq!(machine.store.index_and_hash(), at_snapshot);
         // Later entries are replayed from the log.
-        machine.apply(vec![entry(9, Command::GcBegin)]).await.unwrap();
+        machine
+            .apply_entries(vec![entry(9, Command::GcBegin)])
+            .await
+            .unwrap();
         assert_eq!(machine.store.index_and_hash(), expected);
     }
     // Every file of the catalog is damaged.
@@ -121,10 +123,13 @@ async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
             std::fs::write(&path, bytes).unwrap();
         }
     }
-    let mut machine = open(&dir);
+    let machine = open(&dir);
     if machine.store.applied_index() < 9 {
         assert_eq!(machine.store.index_and_hash(), at_snapshot);
-        machine.apply(vec![entry(9, Command::GcBegin)]).await.unwrap();
+        machine
+            .apply_entries(vec![entry(9, Command::GcBegin)])
+            .await
+            .unwrap();
     }
     assert_eq!(machine.store.index_and_hash(), expected);
 }
@@ -133,10 +138,10 @@ async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
 async fn installed_snapshot_reproduces_the_leaders_catalog() {
     let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut leader = open(&leader_dir);
-    leader.apply(entries(20)).await.unwrap();
+    leader.apply_entries(entries(20)).await.unwrap();
     let snapshot = leader.build_snapshot().await.unwrap();
     let mut follower = open(&follower_dir);
-    follower.apply(entries(3)).await.unwrap();
+    follower.apply_entries(entries(3)).await.unwrap();
     follower
         .install_snapshot(&snapshot.meta, snapshot.snapshot)
         .await
@@ -155,11 +160,11 @@ async fn installed_snapshot_reproduces_the_leaders_catalog() {
 async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
     let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut leader = open(&leader_dir);
-    leader.apply(entries(4)).await.unwrap();
+    leader.apply_entries(entries(4)).await.unwrap();
     let snapshot = leader.build_snapshot().await.unwrap();
     let original = std::fs::read(&snapshot.snapshot.path).unwrap();
     let mut follower = open(&follower_dir);
-    follower.apply(entries(3)).await.unwrap();
+    follower.apply_entries(entries(3)).await.unwrap();
     let before = follower.store.index_and_hash();
     let path = follower_dir.path().join("received");
     // Damage a sample of the offsets, and each of the last 40 bytes.
@@ -170,13 +175,13 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
         let mut bytes = original.clone();
         bytes[at] ^= 1 << (at % 8);
         std::fs::write(&path, &bytes).unwrap();
-        let received = Box::new(SnapshotFile { path: path.clone() });
+        let received = SnapshotFile { path: path.clone() };
         assert!(
             follower.install_snapshot(&snapshot.meta, received).await.is_err(),
             "byte {at}"
         );
         std::fs::write(&path, &original[..at]).unwrap();
-        let received = Box::new(SnapshotFile { path: path.clone() });
+        let received = SnapshotFile { path: path.clone() };
         assert!(
             follower.install_snapshot(&snapshot.meta, received).await.is_err(),
             "cut at {at}"
@@ -190,8 +195,8 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
 async fn received_snapshot_survives_a_build_and_a_crash_before_install() {
     let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut leader, mut follower) = (open(&leader_dir), open(&follower_dir));
-    leader.apply(entries(20)).await.unwrap();
-    follower.apply(entries(3)).await.unwrap();
+    leader.apply_entries(entries(20)).await.unwrap();
+    follower.apply_entries(entries(3)).await.unwrap();
     let incoming = follower.incoming_path();
     std::fs::copy(leader.build_snapshot().await.unwrap().snapshot.path, &incoming).unwrap();
     follower.accept(&incoming).unwrap();

@@ -231,7 +231,7 @@ async fn a_panic_of_the_core_is_a_failure_and_a_shutdown_is_not() {
         let _ = (&mut node.tasks[1]).await;
         let raft = node.catalog().raft();
         if is_panic {
-            raft.external_request(|_| panic!("planted"));
+            raft.external_request(|_| panic!("planted")).await.unwrap();
         } else {
             raft.shutdown().await.unwrap();
         }

@@ -31,7 +31,7 @@ pub(in crate::console) fn add_filters(environment: &mut Environment<'static>) {
             return Some(escape_lines(text));
         };
         Some(
-            time.to_zoned(zone::current())
+            time.to_zoned_datetime(zone::current())
                 .strftime("%Y-%m-%d %H:%M:%S%.f %Z (UTC%:z)")
                 .to_string(),
         )
@@ -59,7 +59,7 @@ pub(in crate::console) fn now() -> u64 {
 
 /// Formats Unix milliseconds in the request's time zone with a `strftime` pattern.
 pub(in crate::console) fn date(millis: u64, pattern: &str) -> String {
-    let time = holdfast_core::timestamp(millis).map(|time| time.to_zoned(zone::current()));
+    let time = holdfast_core::timestamp(millis).map(|time| time.to_zoned_datetime(zone::current()));
     time.map_or_else(|| MISSING.to_owned(), |time| time.strftime(pattern).to_string())
 }
 

@@ -65,7 +65,7 @@ pub(in crate::console) fn with_offset(text: &str, zone: &str) -> Result<String> 
     let Some(local) = local else {
         return Ok(text.to_owned());
     };
-    let candidates = zone.to_ambiguous_zoned(local);
+    let candidates = zone.to_ambiguous_zoned_datetime(local);
     let mut times: Vec<String> = [candidates.clone().earlier(), candidates.later()]
         .into_iter()
         .flatten()

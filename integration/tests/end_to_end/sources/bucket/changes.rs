@@ -34,7 +34,7 @@ fn an_object_that_is_replaced_during_its_download_is_never_mixed() {
             .header("range")
             .is_some_and(|range| !range.starts_with("bytes=0-"))
             && let Ok(number) =
-                left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
+                left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
         {
             let metadata = ObjectMetadata::default();
             runtime

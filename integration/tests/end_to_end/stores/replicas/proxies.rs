@@ -33,7 +33,7 @@ async fn check_foreign_response(server: &ObjectServer, prefix: &str, foreign: Ve
     let fail = |count| left.store(count, Ordering::SeqCst);
     let shared = Arc::clone(&left);
     let store = create(server, prefix, move |request| {
-        match shared.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
+        match shared.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
             Ok(_) => foreign.clone(),
             Err(_) => request.forward(port),
         }

@@ -22,9 +22,9 @@ pub(super) fn try_start(
     let (arguments, mut outside) = isolation::split_arguments(arguments);
     check_ports(&mut outside)?;
     let Ok(parent) = tempfile::TempDir::with_prefix("holdfast-trial-") else {
-        return Ok(vec![format!(
-            "the server was not run, because no temporary directory is writable; set TMPDIR"
-        )]);
+        return Ok(vec![
+            "the server was not run, because no temporary directory is writable; set TMPDIR".to_owned(),
+        ]);
     };
     let parent_dir = Dir {
         fd: File::open(parent.path())

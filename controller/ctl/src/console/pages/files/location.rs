@@ -124,7 +124,7 @@ pub(super) fn entry_view(path: &[u8], entry: &Entry) -> Value {
         kind,
         size,
         target,
-        modified => modified.map(|time| time.to_zoned(zone::current()).strftime(format::TIME).to_string()),
+        modified => modified.map(|time| time.to_zoned_datetime(zone::current()).strftime(format::TIME).to_string()),
         mode => format!("{:04o}", entry.mode),
         owner => format!("{}:{}", entry.uid, entry.gid),
         changed_while_read => entry.changed_while_read,

@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn endless_manifests_are_refused() {
         let start = &br#"{"Other": "#[..];
-        for filler in [b'[', b'\n'] {
+        for filler in *b"[\n" {
             assert!(verify(start.chain(io::repeat(filler)), &Listing::default()).is_err());
         }
     }
