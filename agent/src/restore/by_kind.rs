@@ -68,7 +68,7 @@ pub(crate) async fn execute(
             never = restore_job::track_progress(context, &progress) => match never {},
         };
         if let Some((report, findings)) = restored {
-            let mut result = succeeded(spec, &progress, report);
+            let mut result = result_of(spec, &progress, report);
             result.findings.extend(findings);
             return Ok(result);
         }
@@ -100,13 +100,12 @@ pub(crate) async fn execute(
     {
         tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
     }
-    Ok(succeeded(spec, &progress, report?))
+    Ok(result_of(spec, &progress, report?))
 }
 
-fn succeeded(spec: &SourceRestoreSpec, progress: &Progress, report: Report) -> JobResult {
+fn result_of(spec: &SourceRestoreSpec, progress: &Progress, report: Report) -> JobResult {
     let recovery_point = replay::recovery_point(&report);
     JobResult {
-        state: "succeeded".into(),
         snapshot: spec.snapshot.clone(),
         stats: Some(RunStats {
             files: progress.files().0,
@@ -123,7 +122,7 @@ fn succeeded(spec: &SourceRestoreSpec, progress: &Progress, report: Report) -> J
                     .map(|(code, text)| CheckFinding::new(code, text)),
             )
             .collect(),
-        ..JobResult::default()
+        ..restore_job::completed_result(report.missing)
     }
 }
 

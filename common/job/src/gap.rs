@@ -21,6 +21,8 @@ pub enum Cause {
     /// It belongs to the source's application, but no source reads it.
     Uncovered,
     UnloggedTables,
+    /// It was read from a standby that lacks recent changes.
+    StaleStandby,
     /// The host lacks the hooks with which its predecessor prepared each backup.
     MissingHooks,
     /// A test restore found it damaged.

@@ -128,6 +128,9 @@ pub struct Report {
     /// Further notes, which a plan's check treats specially.
     #[serde(skip)]
     pub coded_notes: Vec<(Code, String)>,
+    /// The data that the restore could not deliver, although it ran to the end. The restore is then partial.
+    #[serde(skip)]
+    pub missing: Option<String>,
     /// Counters for scripts.
     pub counts: BTreeMap<&'static str, u64>,
 }

@@ -17,6 +17,7 @@ use crate::{
     watch,
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_job::gap::{Cause, Gap};
 use omissions::Omissions;
 use parallel::Parallel;
 use serde::Deserialize;
@@ -69,12 +70,17 @@ pub struct Problem {
     pub is_fatal: bool,
 }
 
+/// Maximum number of tables that a gap names.
+const LISTED_TABLES_MAX: usize = 5;
+
 /// The plan of a dump: the selected databases and the problems found.
 pub struct Plan {
     /// The problems that `check` reports.
     pub problems: Vec<Problem>,
     /// Selected databases that accept no connections. The snapshot is partial without them.
     pub closed_databases: Vec<String>,
+    /// What a standby cannot deliver: each gap, and its database unless it concerns all.
+    pub gaps: Vec<(Option<String>, Gap)>,
     client: Client,
     manifest: Manifest,
     reads_passwords: bool,
@@ -133,6 +139,7 @@ impl Plan {
         let mut plan = Self {
             problems: Vec::new(),
             closed_databases: Vec::new(),
+            gaps: Vec::new(),
             client,
             manifest: Manifest {
                 format: manifest::FORMAT,
@@ -301,8 +308,13 @@ impl Plan {
                 is_fatal: false,
             });
         }
-        if let Some(problem) = omissions::stale_standby(&self.client)? {
-            self.manifest.notes.push(problem.description.clone());
+        if let Some((problem, is_certain)) = omissions::stale_standby(&self.client)? {
+            if is_certain {
+                let text = format!("{}; {}", problem.description, problem.remedy);
+                self.gaps.push((None, Gap::new(Cause::StaleStandby, "", text)));
+            } else {
+                self.manifest.notes.push(problem.description.clone());
+            }
             self.problems.push(problem);
         }
         Ok(())
@@ -324,11 +336,18 @@ impl Plan {
             self.client.in_database(name).query(&query)?;
         let mut selection = selection::select(&relations, settings);
         let omissions = Omissions::find(&self.client.in_database(name))?;
-        for table in omissions.unreadable_tables() {
-            if !selection.omitted.contains(&table) {
-                selection.omitted.push(table);
-            }
+        let unreadable = omissions.unreadable_tables();
+        let unlogged = Vec::from_iter(unreadable.filter(|table| !selection.omitted.contains(table)));
+        if !unlogged.is_empty() && settings.content != Content::Schema {
+            let text = format!(
+                "a standby has no rows of the unlogged tables of database {name:?} ({}); dump the primary, or add them \
+                 to exclude_tables",
+                holdfast_restore::list_first(&unlogged, LISTED_TABLES_MAX)
+            );
+            self.gaps
+                .push((Some(name.into()), Gap::new(Cause::UnloggedTables, "", text)));
         }
+        selection.omitted.extend(unlogged);
         let notes = omissions.notes(settings.content).into_iter();
         self.manifest
             .notes

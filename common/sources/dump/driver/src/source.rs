@@ -44,6 +44,7 @@ use holdfast_engine::{
         writer::SnapshotWriter,
     },
 };
+use holdfast_job::gap::Gap;
 use holdfast_policy::items::{Item, Size, database_item};
 use holdfast_proto::v1::{CheckFinding, StreamPosition};
 use std::{
@@ -56,8 +57,8 @@ pub(crate) const TEMPORARY_PREFIXES: [&str; 2] = ["holdfast_replaced_", "holdfas
 
 /// The lines and bytes of each database's archive, by the name of the database.
 type Archives = BTreeMap<String, Size>;
-/// The notes of a dump, the databases that accept no connections, and the archives.
-type Written = (Vec<String>, Vec<String>, Archives);
+/// The notes of a dump, the databases that accept no connections, the archives, and the other gaps.
+type Written = (Vec<String>, Vec<String>, Archives, Vec<Gap>);
 
 pub(super) struct PostgresDump(pub Settings);
 
@@ -203,8 +204,12 @@ impl Backup {
     /// Runs the plan. It calls `on_locked` when an archive begins, because `pg_dump` has then locked its tables.
     fn dump(plan: Plan, streams: &mut StreamWriter<'_>, mut on_locked: impl FnMut()) -> Result<Written> {
         let closed_databases = plan.closed_databases.clone();
+        let gaps = Vec::from_iter(plan.gaps.iter().map(|(database, gap)| Gap {
+            item: database.as_deref().map(database_item).unwrap_or_default(),
+            ..gap.clone()
+        }));
         let (notes, archives) = store::run(plan, streams, &mut on_locked)?;
-        Ok((notes, closed_databases, archives))
+        Ok((notes, closed_databases, archives, gaps))
     }
 }
 
@@ -222,7 +227,8 @@ impl Capture for Backup {
                 error
             }
         };
-        let (mut outcome, ((notes, closed_databases, archives), base)) = written.await.map_err(retry)?;
+        let (mut outcome, ((notes, closed_databases, archives, gaps), base)) =
+            written.await.map_err(retry)?;
         self.base = base;
         outcome.measures.items = Some(archives.values().map(|size| size.count).sum());
         // The databases that a restore leaves behind are meant to be dropped.
@@ -242,6 +248,7 @@ impl Capture for Backup {
                 "it accepts no connections; allow them, or add it to exclude_databases",
             );
         }
+        outcome.gaps.extend(gaps);
         self.notes = notes;
         Ok(outcome)
     }

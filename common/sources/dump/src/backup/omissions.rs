@@ -81,12 +81,6 @@ impl Omissions {
                 count_of(self.foreign_tables, "foreign table")
             ));
         }
-        if has_rows && !self.unlogged_on_standby.is_empty() {
-            notes.push(format!(
-                "a standby has no rows of {}; dump the primary to include them",
-                count_of(self.unlogged_on_standby.len(), "unlogged table")
-            ));
-        }
         if self.has_local_money {
             notes.push(
                 "money values are dumped in the locale C; if you run pg_restore yourself, set PGOPTIONS='-c lc_monetary=C'".into(),
@@ -96,17 +90,20 @@ impl Omissions {
     }
 }
 
-/// Reports a standby whose rows may be older than the primary's.
-pub(super) fn stale_standby(client: &Client) -> Result<Option<Problem>> {
-    let state = client.query::<(Option<String>, Option<String>)>(&format!(
+/// Reports a standby whose rows may be older than the primary's, and whether that is certain. It is not certain for a
+/// standby that replays an archive, or that hides its state.
+pub(super) fn stale_standby(client: &Client) -> Result<Option<(Problem, bool)>> {
+    let state = client.query::<(Option<String>, Option<String>, bool)>(&format!(
         "SELECT json_build_array(CASE
             WHEN pg_is_wal_replay_paused() THEN 'has paused its replay'
             WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver) THEN 'receives no WAL from a primary'
             WHEN pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn()
                 AND pg_last_xact_replay_timestamp() < now() - interval '{REPLAY_LAG_MAX} s' THEN 'is behind in its replay' END,
-         to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'))"
+         to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
+         pg_is_wal_replay_paused() OR EXISTS (SELECT FROM pg_stat_wal_receiver)
+            OR NOT EXISTS (SELECT FROM pg_settings WHERE name = 'restore_command' AND setting <> ''))"
     ));
-    let (reason, replayed) = match state {
+    let (reason, replayed, is_certain) = match state {
         Ok(state) => state,
         // Some managed services do not provide these functions.
         Err(error) => (
@@ -115,9 +112,10 @@ pub(super) fn stale_standby(client: &Client) -> Result<Option<Problem>> {
                 error.unless_cancelled()?
             )),
             None,
+            false,
         ),
     };
-    Ok(reason.map(|reason| Problem {
+    let problem = reason.map(|reason| Problem {
         subject: "standby".into(),
         description: format!(
             "the standby {reason}, so the dump may lack recent changes{}",
@@ -125,5 +123,6 @@ pub(super) fn stale_standby(client: &Client) -> Result<Option<Problem>> {
         ),
         remedy: "check its replication, or dump the primary",
         is_fatal: false,
-    }))
+    });
+    Ok(problem.map(|problem| (problem, is_certain)))
 }

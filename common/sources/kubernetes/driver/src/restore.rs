@@ -72,6 +72,7 @@ fn convert(report: restore::Report) -> Report {
         summary: report.summary,
         notes: report.notes,
         counts: report.counts,
+        missing: None,
         coded_notes: report
             .changes
             .into_iter()

@@ -84,9 +84,9 @@ impl SourceKind for Kubernetes {
                 );
             }
             claims
-                .warnings
+                .doubts
                 .iter()
-                .for_each(|(why, fix)| add("claims", why, fix));
+                .for_each(|doubt| add("claims", &doubt.why, &doubt.fix));
             findings.push(CheckFinding::new(
                 Code::Note,
                 "not tried: reading the files of the claims, and running hooks",

@@ -103,13 +103,30 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
     })?;
     // The error kind selects the exit code.
     let kind = match run.state.as_str() {
-        group_run_state::GOOD => return Ok(()),
+        group_run_state::GOOD => return check_gaps(cluster, &run).await,
         group_run_state::SUSPECT => ErrorKind::Findings,
         group_run_state::CANCELLED => ErrorKind::Interrupted,
         _ if run.members.iter().any(|member| member.snapshot.is_some()) => ErrorKind::Partial,
         _ => ErrorKind::Unavailable,
     };
     Err(Fault::new(kind, escape(&run.summary())).with_hint(format!("holdfastctl describe group-runs {name}")))
+}
+
+/// Fails if a snapshot of the run has a gap.
+async fn check_gaps(cluster: &Cluster, run: &GroupRunRow) -> Result<()> {
+    for id in run.members.iter().filter_map(|member| member.snapshot) {
+        let snapshot = cluster.snapshot(id).await?;
+        if let Some(gap) = snapshot.gaps.first() {
+            let text = format!(
+                "backup of {} created a snapshot, but {}",
+                snapshot.source,
+                escape(&gap.text)
+            );
+            return Err(Fault::new(ErrorKind::Findings, text)
+                .with_hint(format!("holdfastctl describe snapshots {id}")));
+        }
+    }
+    Ok(())
 }
 
 fn describe(run: &GroupRunRow) -> String {

@@ -453,7 +453,10 @@ impl KindRestore {
         for note in report.notes.iter().filter(|note| !printed.contains(note)) {
             message!("note: {note}");
         }
-        Ok(())
+        match &report.missing {
+            Some(missing) => Err(Fault::new(holdfast_core::ErrorKind::Partial, missing.clone())),
+            None => Ok(()),
+        }
     }
 
     /// The job's parameters. Fails if an agent cannot run this restore.

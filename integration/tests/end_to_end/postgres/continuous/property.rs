@@ -12,6 +12,7 @@ use disturbances::CYCLE;
 use holdfast_integration::{
     harness::{
         Cluster, Members, Process,
+        exit_code::PARTIAL,
         managed::{DATABASE, Flavor, Managed, NOW},
     },
     seed::{self, Rng},
@@ -202,7 +203,7 @@ impl Trial {
         let (db, time) = (&self.world.db, point.time.parse::<Timestamp>().unwrap());
         let context = format!("the point at {time} ({:?})", point.history);
         let restore = self.world.restore_as("restored", &["--at", &point.time]);
-        if restore.code != 0 {
+        if ![0, PARTIAL].contains(&restore.code) {
             let report = self
                 .reported
                 .iter()
@@ -218,6 +219,12 @@ impl Trial {
         }
         // The restore must name a table that is outdated.
         let is_outdated = (restore.text() + &restore.stderr).contains("table public.audit has its rows of");
+        assert_eq!(
+            restore.code == PARTIAL,
+            is_outdated,
+            "{context}: {}",
+            restore.stderr
+        );
         let lines = |state: &str| {
             let exact = state
                 .lines()

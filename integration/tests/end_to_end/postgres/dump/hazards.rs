@@ -78,7 +78,7 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
     standby.execute("SELECT pg_wal_replay_pause()");
     apply(cluster, "instance: standby, databases: [postgres]");
     assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "paused its replay");
-    assert_reports(cluster.backup(SOURCE), 0, "may lack recent changes");
+    assert_reports(cluster.backup(SOURCE), FINDINGS, "may lack recent changes");
 }
 
 fn check_database_restores(cluster: &Cluster, server: &Server) {

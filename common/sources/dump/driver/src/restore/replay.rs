@@ -231,6 +231,19 @@ impl Replay {
         self.selection.stop.changes
     }
 
+    /// Describes the tables whose rows are older than the target, if there are any.
+    pub fn shortfall(&self) -> Option<String> {
+        let applied = self.applied.borrow();
+        let halted = applied.iter().flat_map(|applied| &applied.halted);
+        let stale = self.selection.sources().stale.keys().chain(halted);
+        let mut tables = BTreeSet::from_iter(stale.map(|table| table.quoted().to_owned()));
+        tables.extend(applied.iter().flat_map(|applied| applied.missing.clone()));
+        (!tables.is_empty()).then(|| {
+            let names = list_first(&Vec::from_iter(tables), LISTED_MAX);
+            format!("the rows of these tables are older than the others: {names}")
+        })
+    }
+
     /// Adds the outcome to the report of a restore or a dry run.
     pub fn describe(&self, report: &mut Report) {
         let (until, applied) = (millis(self.selection.stop.time_us), self.applied.borrow());

@@ -16,6 +16,7 @@ use holdfast_engine::{
     selection::Selection,
     sources::SnapshotWriter,
 };
+use holdfast_job::gap::{self, Cause};
 use holdfast_kubernetes::{
     Client, ClusterConfig, Settings,
     claims::{ClaimSettings, Hook, NodeConfig, PodRef, Records, Survey, tree_path},
@@ -46,8 +47,15 @@ pub(super) struct Claims {
     /// The Pods whose mounts are open.
     mounted_for: Vec<PodRef>,
     hooks: Vec<Hook>,
-    /// Each is a problem and its remedy.
-    pub warnings: Vec<(String, String)>,
+    pub doubts: Vec<Doubt>,
+}
+
+/// A claim that is read although its application was not prepared.
+pub(super) struct Doubt {
+    claim: String,
+    cause: Cause,
+    pub why: String,
+    pub fix: String,
 }
 
 /// What a backup has found out about the claims.
@@ -88,24 +96,34 @@ impl Claims {
                 }
             }
         }
-        let (mut hooks, mut warnings) = (BTreeMap::new(), Vec::new());
+        let (mut hooks, mut doubts) = (BTreeMap::new(), Vec::new());
         for (claim, directory) in &found {
             let name = escape(&claim.name);
+            let mut doubt = |cause, why, fix| {
+                doubts.push(Doubt {
+                    claim: claim.name.clone(),
+                    cause,
+                    why,
+                    fix,
+                })
+            };
             let is_used = survey
                 .records
                 .claims
                 .get(&claim.name)
                 .is_some_and(|record| record.user.is_some());
             if !claim.hooks.is_empty() && !config.hooks {
-                warnings.push((
+                doubt(
+                    Cause::MissingHooks,
                     format!("the hooks of the Pods that use claim {name} are not run"),
                     "set `hooks = true` in agent.toml, or `agent.claims.hooks` in the chart".into(),
-                ));
+                );
             } else if claim.hooks.is_empty()
                 && is_used
                 && let Some((database, _)) = find_database(&directory.path)
             {
-                warnings.push((
+                doubt(
+                    Cause::RunningServer,
                     format!(
                         "claim {name} has the files of {}, so a copy without hooks may be unusable",
                         database.product()
@@ -114,14 +132,15 @@ impl Claims {
                         "exclude it and use {}, or add hooks to its Pod",
                         database.better_source()
                     ),
-                ));
+                );
             }
             for hook in claim.hooks.iter().filter(|_| config.hooks) {
                 match hook.obstacle() {
-                    Some(why) => warnings.push((
+                    Some(why) => doubt(
+                        Cause::MissingHooks,
                         format!("claim {name} is read without its hooks, because {why}"),
                         "repair the Pod, or correct its annotation holdfast/hook-container".into(),
-                    )),
+                    ),
                     None => drop(hooks.insert(hook.pod.to_string(), hook.clone())),
                 }
             }
@@ -142,7 +161,7 @@ impl Claims {
             hooks: hooks.into_values().collect(),
             config,
             survey,
-            warnings,
+            doubts,
         })
     }
 
@@ -168,7 +187,12 @@ impl Claims {
             };
             (outcome, warnings) = (Some(stored), hook_warnings);
         }
-        warnings.extend(self.warnings.iter().map(|(why, fix)| format!("{why}; {fix}")));
+        if let Some(outcome) = &mut outcome {
+            outcome.gaps.extend(self.doubts.iter().map(|doubt| {
+                let text = format!("{}; {}", doubt.why, doubt.fix);
+                gap::Gap::new(doubt.cause, tree_path(&doubt.claim), text)
+            }));
+        }
         let (mut replaced, previous_start) =
             (Vec::new(), writer.parent.map_or(0, |root| root.clear.started_at));
         for previous in writer.parent_trees() {
