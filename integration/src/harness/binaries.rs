@@ -24,13 +24,10 @@ impl Binaries {
             Some(dir) => PathBuf::from(dir),
             None => {
                 let test_exe = std::env::current_exe().expect("the path of this test");
-                // target/<profile>/deps/<test> or target/<profile>/<program>
-                let dir = test_exe.parent().expect("a directory").to_path_buf();
-                if dir.ends_with("deps") {
-                    dir.parent().expect("a profile").to_path_buf()
-                } else {
-                    dir
-                }
+                // Cargo puts the programs in target/<profile>, and the tests at some depth below it.
+                let mut dirs = test_exe.ancestors().skip(1);
+                let profile = dirs.find(|dir| dir.join("holdfastctl").is_file());
+                profile.or(test_exe.parent()).expect("a directory").to_path_buf()
             }
         };
         let found = Self { dir };
