@@ -261,7 +261,7 @@ impl Cluster {
     }
 
     /// Like [`Self::resolve_to`], but ignores the losses of items outside `scope`.
-    pub(crate) async fn resolve_within(
+    pub async fn resolve_within(
         &self,
         purpose: Purpose,
         address: &Address,

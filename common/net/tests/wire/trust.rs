@@ -349,7 +349,7 @@ async fn requests_for_certificates_are_checked() {
     assert!(pki.issuing.issue(&agent, b"nonsense", now).is_err());
     assert!(pki.issuing.issue(&agent, &vec![0x30; 64 * 1024], now).is_err());
     // The names in a certificate request are ignored.
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec![CONTROLLER_DNS_NAME.to_owned()]).unwrap();
     let admin = pki.identity(Role::Admin, "mallory").to_string();
     params

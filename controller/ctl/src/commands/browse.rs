@@ -12,6 +12,7 @@ use crate::{
     cluster::Cluster,
     output::{self, Format, columns},
 };
+use holdfast_client::latest::Purpose;
 use holdfast_client::{address::At, restore::Shortfall};
 use holdfast_core::{Fault, Result, fault::invalid};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
@@ -168,9 +169,12 @@ pub(crate) async fn cat(
     show_secrets: bool,
 ) -> Result<()> {
     super::restore::successor::refuse_latest_of_ended(cluster, address).await?;
-    let snapshot = data::open_address(cluster, address).await?;
     let scope = Scope::Paths(vec![path.to_string_lossy().into()]);
-    let shortfall = Shortfall::of(cluster, address, snapshot.root().clear.snapshot, &scope, false).await?;
+    let row = cluster
+        .resolve_within(Purpose::Restore, address, false, &scope)
+        .await?;
+    let snapshot = data::Opener::new(cluster).await?.open(&row).await?;
+    let shortfall = Shortfall::of(cluster, address, row.id, &scope, false).await?;
     if !matches!(address.at, At::Snapshot(_)) {
         shortfall.gaps.refuse_damage()?;
     }
