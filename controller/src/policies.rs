@@ -142,10 +142,3 @@ pub fn local_zone() -> String {
 pub(crate) fn default_zone(view: &impl Queries) -> Result<String> {
     Ok(view.roster()?.map_or_else(local_zone, |roster| roster.time_zone))
 }
-
-/// Whether `backup pause` has stopped the backups of a source.
-pub(crate) fn is_paused(view: &impl Queries, source: &holdfast_core::SourceRef) -> Result<bool> {
-    let record = view.source_plan(source)?.map(|plan| view.policy(&plan.policy));
-    let policy = (record.transpose()?.flatten()).and_then(|record| Policy::from_json(&record.document).ok());
-    Ok(policy.is_some_and(|policy| policy.paused_from.is_some()))
-}

@@ -323,6 +323,14 @@ pub trait Queries: Read + Sized {
         Ok(true)
     }
 
+    /// Whether `backup pause` has stopped the backups of a source.
+    fn is_paused(&self, source: &SourceRef) -> Result<bool> {
+        let record = self.source_plan(source)?.map(|plan| self.policy(&plan.policy));
+        let record = record.transpose()?.flatten();
+        let policy = record.and_then(|record| holdfast_policy::Policy::from_json(&record.document).ok());
+        Ok(policy.is_some_and(|policy| policy.paused_from.is_some()))
+    }
+
     /// The newest visible snapshot of a source that satisfies `predicate`.
     fn find_snapshot(
         &self,

@@ -4,7 +4,6 @@ use super::{Concern, Protection, Report, SourceHealth, kinds, roots};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Source},
     error::Result,
-    policies::is_paused,
     scheduling::newest_restorable,
 };
 
@@ -12,7 +11,7 @@ use crate::{
 pub(super) fn check(view: &CatalogView, source: &Source, reason: &str, report: &mut Report) -> Result<()> {
     let name = &source.source;
     let mut concerns = Vec::new();
-    let state = if view.source_plan(name)?.is_some() && !is_paused(view, name)? {
+    let state = if view.source_plan(name)?.is_some() && !view.is_paused(name)? {
         let concern = Concern::new(
             kinds::withdrawn(name),
             format!("withdrawn {name}"),

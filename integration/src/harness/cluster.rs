@@ -129,8 +129,13 @@ impl Cluster {
                 .chain(cluster.options.init_args.iter().map(OsStr::new)),
             )
             .ok();
-        fs::write(cluster.config_dir().join("kit.json"), r#"{"is_confirmed": true}"#).unwrap();
+        cluster.confirm_kit();
         cluster
+    }
+
+    /// Records that a copy of the recovery kit is stored elsewhere.
+    pub fn confirm_kit(&self) {
+        fs::write(self.config_dir().join("kit.json"), r#"{"is_confirmed": true}"#).unwrap();
     }
 
     fn controller_toml(&self) -> String {
@@ -483,6 +488,11 @@ impl Cluster {
     /// Applies YAML documents. Unless they name a policy, sources get `policy: none`, so that scheduled backups do not
     /// interfere with the test.
     pub fn apply(&self, document: &str) {
+        self.apply_with(document, &[]);
+    }
+
+    /// Like [`Self::apply`], with further options of the command.
+    pub fn apply_with(&self, document: &str, options: &[&str]) {
         let file = self.dir.path().join("applied.yaml");
         let document = if document.contains("policy:") {
             document.to_owned()
@@ -491,7 +501,7 @@ impl Cluster {
         };
         fs::write(&file, document).unwrap();
         let _ = self
-            .ctl([OsStr::new("apply"), OsStr::new("-f"), file.as_os_str()])
+            .ctl([&["apply", "-f", file.to_str().unwrap()], options].concat())
             .ok();
     }
 

@@ -31,9 +31,10 @@ impl Archiving {
 
     /// Applies the source with this streaming mode and these members.
     pub fn set_streaming(&self, mode: &str, members: &str) {
-        self.cluster.apply(&format!(
+        let document = format!(
             "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true, streaming: {mode}, members: [{members}]}}\n"
-        ));
+        );
+        self.cluster.apply_with(&document, &["--yes"]);
     }
 
     /// Waits until the agent has confirmed all flushed WAL.

@@ -7,7 +7,7 @@ mod installation;
 
 use fixture::Fixture;
 use holdfast_integration::{
-    harness::{Output, git::git, redis::RestoredServer, restored_root, stdout_of},
+    harness::{Output, exit_code::PARTIAL, git::git, redis::RestoredServer, restored_root, stdout_of},
     tree::{self, Kind},
 };
 use installation::Installation;
@@ -159,6 +159,7 @@ fn release_76dcaf09_is_restored_and_continued() {
 
 #[test]
 fn release_40bf1194_is_restored_and_continued() {
+    const GOOD: &str = "01MB9F6ZDZ8J6K5BJEVP1CHF05";
     let fixture = Fixture {
         release: "40bf1194",
         dir: "/tmp/fix6",
@@ -169,7 +170,9 @@ fn release_40bf1194_is_restored_and_continued() {
 
         old.start_controllers(&["ctl"]);
         // The restore must skip the newest snapshot, which is suspect because it has no photos.
-        assert_photos_and_database(&old.restored("restore h/files"));
+        let skipping = Output::of(old.ctl_command("restore h/files --to /tmp/older")).expect_code(PARTIAL);
+        assert!(skipping.stderr.contains(GOOD), "{skipping:?}");
+        assert_photos_and_database(&old.restored(&format!("restore h/files@{GOOD}")));
         let server = old.restored_server("restore h/main");
         assert_eq!(server.query_in("shop", COUNT_ROWS), "5000");
         old.restore_into("restore h/far-shop --database shop --as back", &server);
@@ -179,14 +182,19 @@ fn release_40bf1194_is_restored_and_continued() {
         assert_eq!(events[0]["kind"], "mass-delete", "{events:#?}");
         assert!(events[0]["undone_at"].is_string(), "{events:#?}");
 
-        assert_backups_continue(old, "h/files", &["/tmp/fix6/src/photos", "/tmp/fix6/src/app"]);
+        assert_backups_continue(
+            old,
+            &format!("h/files@{GOOD}"),
+            &["/tmp/fix6/src/photos", "/tmp/fix6/src/app"],
+        );
     });
 }
 
 /// Restores a source to its original roots, adds a file to the first root, and backs it up with the stored agent state.
 /// Then verifies all old and new data.
-fn assert_backups_continue(old: &mut Installation, source: &str, roots: &[&str]) {
-    let restored = old.restored(&format!("restore {source}"));
+fn assert_backups_continue(old: &mut Installation, selector: &str, roots: &[&str]) {
+    let source = selector.split('@').next().unwrap();
+    let restored = old.restored(&format!("restore {selector}"));
     for root in roots.iter().map(Path::new) {
         fs::create_dir_all(root).unwrap();
         stdout_of(

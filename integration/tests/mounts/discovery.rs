@@ -257,8 +257,8 @@ fn directories_are_covered_only_by_sources_that_reach_them() {
         "{report:#}"
     );
     for (settings, expected) in [
-        ("files: {roots: [DIR]}", [false, false, false]),
-        ("files: {roots: [DIR/link]}", [true, false, false]),
+        ("files: {roots: [DIR]}", [true, true, false]),
+        ("files: {roots: [DIR/link]}", [true, true, false]),
         ("files: {roots: [DIR/data/app]}", [true, false, false]),
         (
             "files: {roots: [DIR/data/sub], cross_mounts: true}",

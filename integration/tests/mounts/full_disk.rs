@@ -374,7 +374,7 @@ fn with_small_wal_disk(mib: u32, settings: &str) -> (SmallDisk, Archiving) {
 
 #[test]
 fn unarchived_wal_is_given_up_before_it_fills_the_disk() {
-    let (_disk, mut fixture) = with_small_wal_disk(400, "max_wal_size = 32MB\nmin_wal_size = 32MB");
+    let (disk, mut fixture) = with_small_wal_disk(400, "max_wal_size = 32MB\nmin_wal_size = 32MB");
     fixture.server.execute("CREATE TABLE t (n int)");
     let _ = fixture.cluster.backup(archiving::SOURCE).ok();
     fixture.archive_all();
@@ -383,10 +383,11 @@ fn unarchived_wal_is_given_up_before_it_fills_the_disk() {
     for _ in 0..32 {
         fixture.server.execute("INSERT INTO t VALUES (1)");
         fixture.server.execute("SELECT pg_switch_wal()");
-        wait::until("the backlog to fit", || {
-            (fixture.ready_count() < 22).then_some(())
+        wait::until("a tenth of the disk to be free", || {
+            fixture.server.execute("CHECKPOINT");
+            let space = rustix::fs::statvfs(&disk.path).unwrap();
+            (space.f_bavail >= space.f_blocks / 10).then_some(())
         });
-        fixture.server.execute("CHECKPOINT");
     }
     assert!(fixture.server.log().contains("giving up"));
 

@@ -35,9 +35,13 @@ impl Shortfall {
             is_eligible && !row.findings.damaged_root && losses::has_other_items(row, scope)
         });
         let is_selected = !is_replay && !matches!(address.at, At::Snapshot(_));
+        // A single repository has no other items that could be newer.
+        let has_several_items = !matches!(scope, Scope::Repository(_));
         Ok(Self {
             gaps: gaps::within(&address.source, snapshot, &all, scope),
-            skipped: skipped.filter(|_| is_selected).map(|row| row.id),
+            skipped: skipped
+                .filter(|_| is_selected && has_several_items)
+                .map(|row| row.id),
         })
     }
 

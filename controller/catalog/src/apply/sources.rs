@@ -112,8 +112,10 @@ pub(super) fn put<R: Read>(
         deleted_agents::restart_retirement(cx, &source)?;
     }
     let policy_changed = policies::assign(cx, name, policy, created)?;
-    // An administrator who applies a withdrawn source with a policy wants it to be backed up again.
-    if cx.txn.source_plan(name)?.is_some() {
+    // An administrator who applies a withdrawn source with a policy wants it to be backed up again, unless that policy
+    // pauses it.
+    let is_paused = level::in_force(&*cx.txn)? >= level::OUTCOMES && cx.txn.is_paused(name)?;
+    if cx.txn.source_plan(name)?.is_some() && !is_paused {
         super::registration::set_withdrawn(cx, name, false)?;
     }
     Ok(Reply::Put {

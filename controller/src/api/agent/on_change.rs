@@ -116,6 +116,6 @@ impl<'a> OnChange<'a> {
 fn is_watched(view: &CatalogView, source: &Source) -> Result<bool> {
     Ok(source.on_change().is_some()
         && !view.registration(&source.source)?.is_withdrawn
-        && !crate::policies::is_paused(view, &source.source)?
+        && !view.is_paused(&source.source)?
         && !awaits_backup_of_rebuilt_host(view, source)?)
 }

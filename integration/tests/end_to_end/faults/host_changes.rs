@@ -215,7 +215,8 @@ fn controller_rolled_back_past_gc_finds_the_rewritten_packs() {
 #[test]
 fn rolled_back_controller_does_not_repeat_a_finished_restore() {
     let (mut cluster, root) = start();
-    cluster.kill_agent(AGENT);
+    // The agent still counts as connected, but cannot start the job.
+    cluster.agent_process(AGENT).suspend();
     let to = cluster.dir().join("agent-restores/once");
     let restore_args = [
         "restore",
@@ -231,6 +232,7 @@ fn rolled_back_controller_does_not_repeat_a_finished_restore() {
         let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         jobs.iter().any(|job| job["kind"] == "restore").then_some(())
     });
+    cluster.kill_agent(AGENT);
     let copy = cluster.dir().join("copy");
     cluster.stop_controller();
     copy_tree(&cluster.data_dir(), &copy);

@@ -145,7 +145,7 @@ fn a_lost_volume_is_restored_without_rolling_back_the_others() {
     let target = cluster.dir().join("restored");
     assert_reports(
         cluster.restore("h/cloud", &target),
-        0,
+        PARTIAL,
         "any other data is also taken from the older",
     );
     assert_eq!(file_count(&target.join("volumes/data")), 100);

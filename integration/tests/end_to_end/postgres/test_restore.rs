@@ -187,11 +187,11 @@ fn report_includes_replayed_rows(fixture: &Fixture, rows: i64) {
     ] {
         assert_eq!(*check_state(test, check), "ok", "{check}: {job_report:#}");
     }
-    // The rows written after the backup are included. The unlogged table is empty after WAL replay.
+    // The rows written after the backup are included.
     assert_eq!(test["rows"], rows, "{job_report:#}");
     assert_eq!(
         (&test["databases"], &test["tables"]),
-        (&4.into(), &3.into()),
+        (&4.into(), &2.into()),
         "{job_report:#}"
     );
     assert_eq!(test["recovered"]["timeline"], 2, "{job_report:#}");

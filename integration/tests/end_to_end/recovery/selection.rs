@@ -2,6 +2,7 @@
 
 use holdfast_integration::harness::{
     Archiving, Cluster, Server, archiving,
+    exit_code::PARTIAL,
     git::{self, AGENT, SOURCE},
 };
 use std::fs;
@@ -51,10 +52,12 @@ fn a_snapshot_that_failed_its_test_restore_is_skipped() {
     }
     assert_eq!(git::checked_refs(&target.join("app/.git")), intact);
 
-    // Without the older snapshot, the failed one is restored with a warning.
+    // Without the older snapshot, the failed one is restored, and the exit code says so.
     let older = cluster.snapshots(SOURCE).remove(1);
     let _ = cluster.ctl(["snapshot", "delete", &older]).ok();
-    let restored = cluster.restore(SOURCE, &cluster.dir().join("last")).ok();
+    let restored = cluster
+        .restore(SOURCE, &cluster.dir().join("last"))
+        .expect_code(PARTIAL);
     assert!(
         restored.stderr.contains("which failed its test restore"),
         "{restored:?}"
@@ -90,7 +93,7 @@ fn a_gap_in_the_wal_outweighs_a_failed_test_restore() {
     let to = world.path("restored").display().to_string();
     let preview = cluster
         .ctl(["restore", source, "--latest", "--dry-run", "--to", &to])
-        .ok();
+        .expect_code(PARTIAL);
     assert!(
         preview.stderr.contains("which failed its test restore"),
         "{preview:?}"

@@ -12,7 +12,7 @@ use crate::{
 use holdfast_integration::{
     harness::{
         Cluster, Options, entries,
-        exit_code::{DENIED, FAILURE, FINDINGS, INVALID, NOT_FOUND},
+        exit_code::{DENIED, FAILURE, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
         free_port,
     },
     seed::Rng,
@@ -273,7 +273,7 @@ fn receiving_commands_start_only_with_complete_data() {
         let arguments = ["recover", &snapshot, "--into-command", "cat > received"];
         with_kit(&cluster, &cluster.kit(), &arguments)
     };
-    let _ = recover().ok();
+    let _ = recover().expect_code(PARTIAL);
     take_received();
 
     // The data before the damage is readable, but no command receives it.

@@ -7,7 +7,10 @@ pub(super) mod podman;
 
 use super::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, exit_code::FINDINGS},
+    harness::{
+        Cluster, Options, Output,
+        exit_code::{FINDINGS, PARTIAL},
+    },
     seed::Rng,
     wait,
 };
@@ -246,7 +249,7 @@ fn unreadable_selections_and_forbidden_restores_are_refused() {
         assert_failure(ctl(&cluster, &format!("restore web1/live {options}")), reason);
     }
     let dry_run = "restore web1/live --agent web1 --into live --volume data=copy-1 --dry-run";
-    assert_reports(ctl(&cluster, dry_run), 0, "not tried: creating");
+    assert_reports(ctl(&cluster, dry_run), PARTIAL, "not tried: creating");
     assert_eq!(engine.take_calls(), [""; 0]);
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn reinit_cluster(cluster: &mut Cluster) -> PathBuf {
             dir.to_str().unwrap(),
         ])
         .ok();
+    cluster.confirm_kit();
     cluster.start_controller(None);
     cluster.wait_ready();
     old_kit

@@ -194,18 +194,19 @@ fn a_failed_backup_is_shown_before_the_source_is_at_risk() {
     let root = allowed.join("uploads");
     fs::create_dir_all(&root).unwrap();
     fs::write(root.join("file"), "content").unwrap();
-    cluster.add_agent("web1", &[&allowed]);
+    let obstacle = allowed.join("obstacle");
+    let hooks = format!("[hooks.data]\npre = 'test ! -e {}'", obstacle.display());
+    cluster.add_agent_with("web1", Some("data"), &hooks);
     cluster.apply_source("web1/data", &root);
     let console = Console::start(&cluster);
     back_up(&cluster, &console, "web1/data", "succeeded");
 
-    fs::remove_dir_all(&root).unwrap();
+    fs::write(&obstacle, "").unwrap();
     back_up(&cluster, &console, "web1/data", "failed");
     let _ = page(&console, "/").shows(&[FAILED]);
     let _ = page(&console, "/source?source=web1/data").shows(&[FAILED]);
 
-    fs::create_dir(&root).unwrap();
-    fs::write(root.join("file"), "content").unwrap();
+    fs::remove_file(&obstacle).unwrap();
     back_up(&cluster, &console, "web1/data", "succeeded");
     for path in ["/", "/source?source=web1/data"] {
         assert!(!page(&console, path).text().contains(FAILED), "{path}");

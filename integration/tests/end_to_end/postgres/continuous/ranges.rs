@@ -89,7 +89,12 @@ fn a_change_that_cannot_be_replayed_affects_only_its_table() {
     db.sql(&format!("UPDATE visits SET page = 3; INSERT INTO counts VALUES (2); INSERT INTO orders (note) VALUES ({LARGE_TEXT})"));
     let time = db.now();
     protected.wait_recoverable(&time);
-    let restore = protected.restore_as("partial", &["--at", &time]).ok();
+    let restore = protected.restore_as("partial", &["--at", &time]);
+    assert_eq!(
+        restore.code,
+        holdfast_integration::harness::exit_code::PARTIAL,
+        "{restore:?}"
+    );
     let status = protected.cluster.ctl(["status", "-o", "json"]);
     for report in [restore, status].map(|output| output.text() + &output.stderr) {
         assert!(

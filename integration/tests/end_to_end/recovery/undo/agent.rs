@@ -13,6 +13,10 @@ use std::fs;
 
 /// Calls `RunUndo` as the user `script`, who has no keys, and returns the finished job.
 fn call(cluster: &Cluster, mode: &str, options: &str) -> v1::Job {
+    try_call(cluster, mode, options).unwrap()
+}
+
+fn try_call(cluster: &Cluster, mode: &str, options: &str) -> Result<v1::Job, tonic::Status> {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut client = ControlServiceClient::new(
             connect_with(
@@ -33,7 +37,7 @@ fn call(cluster: &Cluster, mode: &str, options: &str) -> v1::Job {
             mode: mode.into(),
             options: options.into(),
         };
-        let job = client.run_undo(request).await.unwrap().into_inner().job;
+        let job = client.run_undo(request).await?.into_inner().job;
         let (mut stream, mut last) = (
             client
                 .watch_job(v1::WatchJobRequest { job })
@@ -45,7 +49,7 @@ fn call(cluster: &Cluster, mode: &str, options: &str) -> v1::Job {
         while let Some(update) = stream.message().await.unwrap() {
             last = update.job;
         }
-        last.unwrap()
+        Ok(last.unwrap())
     })
 }
 
@@ -75,12 +79,12 @@ fn the_agent_needs_permission_and_approval_and_reveals_no_rows() {
         .ok();
     let listed: Value = serde_json::from_str(&call(cluster, "list", "{}").findings[0].why).unwrap();
     assert_eq!(listed["incidents"][0]["id"], **event);
-    let unknown = call(
+    let unknown = try_call(
         cluster,
         "commit",
         &format!(r#"{{"events": ["{event}"], "sql": "SELECT 1"}}"#),
     );
-    assert!(unknown.error.contains("unknown field"), "{unknown:?}");
+    assert!(unknown.unwrap_err().message().contains("unknown field"));
     let stopped = undo(&["--dry-run"]).expect_code(code(Conflict)).json();
     assert!(
         fs::read_to_string(stopped["conflicts_file"].as_str().unwrap())

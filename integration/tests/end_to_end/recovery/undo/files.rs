@@ -40,7 +40,13 @@ pub(super) fn run_advice(cluster: &Cluster, notes: &Value, start: &str, dir: &Pa
         .map(|note| note.as_str().unwrap());
     let note = notes.find(|note| note.starts_with(start)).expect(start);
     let arguments = note.split_once(": holdfastctl ").unwrap().1;
-    let script = format!("\"$0\" {}", arguments.replace("--to DIR", "--to \"$1\""));
+    // At a terminal, a restore that replaces data would ask.
+    let consent = if arguments.contains("--replace") {
+        " --yes"
+    } else {
+        ""
+    };
+    let script = format!("\"$0\" {}{consent}", arguments.replace("--to DIR", "--to \"$1\""));
     let mut shell = cluster.command(Path::new("/bin/sh"));
     shell.args(["-c", &script]).arg(cluster.binaries().ctl()).arg(dir);
     let _ = Output::of(shell).ok();

@@ -4,7 +4,7 @@ use super::Host;
 use holdfast_integration::{
     harness::{
         Output,
-        exit_code::{DENIED, FINDINGS, INVALID, NOT_FOUND},
+        exit_code::{CONFLICT, DENIED, FINDINGS, INVALID, NOT_FOUND},
     },
     wait,
 };
@@ -78,7 +78,8 @@ fn a_deleted_file_is_put_back_only_with_the_hosts_consent() {
 
     host.assert_refused("files --undo --allow-in-place", INVALID, "entire set-up");
     let _ = host.protect("files --undo").ok();
-    let _ = restore(&target).expect_code(DENIED);
+    let _ = restore(&target).expect_code(CONFLICT);
+    let _ = restore(&format!("{target} --at now")).expect_code(DENIED);
     host.assert_refused(&allow, NOT_FOUND, "restore_targets");
     host.assert_refused(
         "files other/a --name single --allow-in-place",

@@ -66,7 +66,9 @@ fn physical_backups_follow_the_primary_and_ignore_a_former_one() {
         .protect(&command([&two, &one], "?target_session_attrs=primary"))
         .ok();
     two.set("max_slot_wal_keep_size", "-1");
-    assert!(check(&host, "db1/postgres").contains("max_slot_wal_keep_size at"));
+    two.set("wal_keep_size", "0");
+    let report = check(&host, "db1/postgres");
+    assert!(report.contains("wal_keep_size at"), "{report}");
 
     one.stop_with("fast");
     promote(&two);

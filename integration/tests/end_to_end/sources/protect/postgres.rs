@@ -237,8 +237,13 @@ fn two_clusters_and_a_standby_share_a_host() {
         let _ = host.protect(&line).ok();
     }
     assert_eq!(standby.number(LEFTOVERS), 0);
+    // The source has ended, so its snapshot must be named.
+    let last = host.cluster.snapshots("db1/standby").remove(0);
     let mut restored = Server::at(&base.join("restored"), &base.join("restored.socket"));
-    let _ = host.cluster.restore("db1/standby", restored.data()).ok();
+    let _ = host
+        .cluster
+        .restore(&format!("db1/standby@{last}"), restored.data())
+        .ok();
     restored.start();
     assert_eq!(restored.number("SELECT count(*) FROM t"), 50_000);
 }
