@@ -104,9 +104,8 @@ fn set_hba(server: &Server, lines: &str) {
 }
 
 fn stop_streaming(fixture: &Archiving) {
-    fixture.cluster.apply(&format!(
-        "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\n"
-    ));
+    let document = format!("kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\n");
+    fixture.cluster.apply_with(&document, &["--yes"]);
 }
 
 /// Asserts that the agent reports no stored WAL position to the server.
