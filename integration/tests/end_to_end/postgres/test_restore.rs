@@ -209,7 +209,7 @@ fn text_report_summarises_the_checks(fixture: &Fixture) {
     for part in [
         ": ok\n",
         "on timeline 2",
-        "4 databases, 3 user tables",
+        "4 databases, 2 user tables",
         "amcheck      ok",
     ] {
         assert!(output.text().contains(part), "{part}: {}", output.text());

@@ -12,7 +12,7 @@ use crate::{
 use holdfast_integration::{
     harness::{
         Cluster, Options, entries,
-        exit_code::{DENIED, FAILURE, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
+        exit_code::{DENIED, FAILURE, FINDINGS, INVALID, NOT_FOUND},
         free_port,
     },
     seed::Rng,
@@ -262,19 +262,19 @@ fn receiving_commands_start_only_with_complete_data() {
     let _ = restore("--into-command cat>received").ok();
     take_received();
 
-    let test = || ctl(&cluster, "verify db1/app --test-restore --wait -o json");
-    assert_eq!(test().ok().json()["test"]["verdict"], "ok");
-    fs::write(dir.join("data"), "different").unwrap();
-    assert_eq!(test().expect_code(FAILURE).json()["test"]["verdict"], "failed");
-    assert!(entries(&dir.join("scratch")).is_empty());
-
     let snapshot = cluster.snapshots(SOURCE).remove(0);
     let recover = || {
         let arguments = ["recover", &snapshot, "--into-command", "cat > received"];
         with_kit(&cluster, &cluster.kit(), &arguments)
     };
-    let _ = recover().expect_code(PARTIAL);
+    let _ = recover().ok();
     take_received();
+
+    let test = || ctl(&cluster, "verify db1/app --test-restore --wait -o json");
+    assert_eq!(test().ok().json()["test"]["verdict"], "ok");
+    fs::write(dir.join("data"), "different").unwrap();
+    assert_eq!(test().expect_code(FAILURE).json()["test"]["verdict"], "failed");
+    assert!(entries(&dir.join("scratch")).is_empty());
 
     // The data before the damage is readable, but no command receives it.
     let packs = entries(&cluster.store_dir().join("packs"));

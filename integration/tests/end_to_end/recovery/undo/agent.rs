@@ -121,7 +121,7 @@ fn the_agent_needs_permission_and_approval_and_reveals_no_rows() {
         audit
             .rows()
             .iter()
-            .any(|record| record["action"] == "restore.run" && record["object"].to_string().contains(event))
+            .any(|record| record["action"] == "undo.run" && record["object"].to_string().contains(event))
     );
     let known = audit.text() + &cluster.ctl(["get", "jobs", "-o", "json"]).ok().text();
     assert!(

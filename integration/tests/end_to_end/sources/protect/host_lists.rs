@@ -69,6 +69,8 @@ fn physical_backups_follow_the_primary_and_ignore_a_former_one() {
     two.set("wal_keep_size", "0");
     let report = check(&host, "db1/postgres");
     assert!(report.contains("wal_keep_size at"), "{report}");
+    // Only a limited slot is permanent.
+    two.set("max_slot_wal_keep_size", "1GB");
 
     one.stop_with("fast");
     promote(&two);
