@@ -374,7 +374,8 @@ fn with_small_wal_disk(mib: u32, settings: &str) -> (SmallDisk, Archiving) {
 
 #[test]
 fn unarchived_wal_is_given_up_before_it_fills_the_disk() {
-    let (disk, mut fixture) = with_small_wal_disk(400, "max_wal_size = 32MB\nmin_wal_size = 32MB");
+    let (disk, mut fixture) =
+        with_small_wal_disk(400, "max_wal_size = 32MB\nmin_wal_size = 32MB\nwal_keep_size = 0");
     fixture.server.execute("CREATE TABLE t (n int)");
     let _ = fixture.cluster.backup(archiving::SOURCE).ok();
     fixture.archive_all();
