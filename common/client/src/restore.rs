@@ -17,7 +17,7 @@ mod stream;
 pub use agent::AgentRestore;
 pub use holdfast_driver_postgres::restore::recovery_spec;
 pub use local::{LocalOutcome, LocalRestore, local_aside};
-pub use older::{OlderVersion, older_versions};
+pub use older::{Defect, OlderVersion, older_versions, older_versions_in_store};
 pub use recovery::{Chosen, choose, choose_to};
 pub use request::{Action, FileOptions, RecoveryOptions, RestoreLayout, RestoreRequest};
 pub use resolved::{Changes, Resolved, directory, this_host};

@@ -7,15 +7,28 @@ use jiff::{
     tz::{self, TimeZone},
 };
 
-/// Parses a time in the local zone of this machine. Returns `None` for text that is not a time at all.
+/// Parses a time. The zone of this machine is that of `today` and `yesterday`, and decides between the meanings of an
+/// abbreviation. Returns `None` for text that is not a time at all.
 pub fn parse(text: &str) -> Result<Option<Timestamp>> {
-    parse_in(text, TimeZone::try_system().unwrap_or(TimeZone::UTC))
+    let local = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+    parse_at(text, &now_in(local), Zoneless::Ambiguous)
 }
 
-/// Like [`parse`]. `local` is the zone of `today` and `yesterday`, and decides between the meanings of an abbreviation.
-pub fn parse_in(text: &str, local: TimeZone) -> Result<Option<Timestamp>> {
+/// Like [`parse`], for a user who has chosen `zone`. It also applies to a date without a zone.
+pub fn parse_in(text: &str, zone: TimeZone) -> Result<Option<Timestamp>> {
+    parse_at(text, &now_in(zone), Zoneless::Local)
+}
+
+/// The meaning of a date without a zone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Zoneless {
+    Ambiguous,
+    Local,
+}
+
+fn now_in(zone: TimeZone) -> ZonedDateTime {
     let now = Timestamp::try_from(holdfast_core::now()).unwrap_or_default();
-    parse_at(text, &now.to_zoned_datetime(local))
+    now.to_zoned_datetime(zone)
 }
 
 /// Replaces a relative time with the instant that it means now, so that every later use gets the same one.
@@ -25,12 +38,12 @@ pub fn pinned(text: &str) -> String {
 }
 
 /// Whether the meaning of a time depends on the current one.
-pub fn is_relative(text: &str) -> bool {
+fn is_relative(text: &str) -> bool {
     let words = text.split_whitespace();
     (words.map(str::to_lowercase)).any(|word| matches!(&*word, "now" | "today" | "yesterday" | "ago"))
 }
 
-fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Option<Timestamp>> {
+fn parse_at(text: &str, now: &ZonedDateTime, zoneless: Zoneless) -> Result<Option<Timestamp>> {
     let mut words: Vec<&str> = text.split_whitespace().collect();
     let first = words.first().map(|word| word.to_lowercase()).unwrap_or_default();
     let days_back = match &*first {
@@ -91,6 +104,9 @@ fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Option<Timestamp>> {
     }
     match (civil.parse::<DateTime>(), zone) {
         (Ok(civil), Some(name)) => in_zone(text, civil, name, now).map(Some),
+        (Ok(civil), None) if zoneless == Zoneless::Local => {
+            one_of(text, readings(civil, now.time_zone())).map(Some)
+        }
         (Ok(civil), None) => Err(lacks_zone(text, civil, now.time_zone())),
         (Err(_), _) => Ok(None),
     }
@@ -180,7 +196,7 @@ mod tests {
 
     fn parsed(text: &str) -> Result<Option<String>> {
         let now: ZonedDateTime = "2027-01-06T00:30:00[Europe/Berlin]".parse().unwrap();
-        Ok(parse_at(text, &now)?.map(|time| time.to_string()))
+        Ok(parse_at(text, &now, Zoneless::Ambiguous)?.map(|time| time.to_string()))
     }
 
     #[test]

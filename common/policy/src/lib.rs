@@ -27,6 +27,7 @@ pub mod selection;
 mod slow_backups;
 mod store;
 mod strength;
+pub mod succession;
 mod surge;
 #[cfg(test)]
 mod testing;

@@ -1,22 +1,11 @@
-//! A simplified interface to [`selection`] for callers that know only the file counts of snapshots.
+//! The commonly used rules of the [`selection`].
 
-use holdfast_core::UnixMillis;
-use holdfast_policy::selection::{Counts, Measure, Rule};
+use holdfast_policy::selection::{Measure, Rule};
 pub use holdfast_policy::{
     items::{Loss, Scope},
     lost_most, selection,
+    succession::End,
 };
-
-/// The properties of a snapshot that the selection uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidate {
-    /// When the snapshot was finished.
-    pub finished_at: UnixMillis,
-    /// The number of regular files, or `None` if the catalog does not record it. An unknown count passes every check.
-    pub files: Option<u64>,
-    /// Whether some source data could not be read.
-    pub partial: bool,
-}
 
 /// The requirement that the latest snapshot must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,28 +29,11 @@ impl LatestRule {
     }
 }
 
-/// Selects the snapshot to restore by default from a list sorted newest first. Returns its index, or `None` if none
-/// qualifies.
-///
-/// For files, a snapshot with less than a tenth of its predecessor's files is skipped, because its disk may not have
-/// been mounted. Later snapshots that remain that small are skipped too: empty ones always, others for a week.
-pub fn latest(newest_first: &[Candidate], latest_rule: LatestRule) -> Option<usize> {
-    let convert = |candidate: &Candidate| selection::Candidate {
-        finished_at: candidate.finished_at,
-        counts: candidate.files.map(|files| Counts { files, bytes: 0 }),
-        partial: candidate.partial,
-        ..selection::Candidate::default()
-    };
-    selection::select(
-        &newest_first.iter().map(convert).collect::<Vec<_>>(),
-        latest_rule.rule(),
-    )
-    .chosen
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::UnixMillis;
+    use selection::{Candidate, Counts, select};
 
     const UNKNOWN: i64 = i64::MAX;
     const DAY: UnixMillis = 24 * 3600 * 1000;
@@ -74,11 +46,17 @@ mod tests {
             .rev()
             .map(|(day, files)| Candidate {
                 finished_at: day * DAY,
-                files: (*files != UNKNOWN).then_some(files.unsigned_abs()),
+                counts: (*files != UNKNOWN).then_some(Counts {
+                    files: files.unsigned_abs(),
+                    bytes: 0,
+                }),
                 partial: *files < 0,
+                ..Candidate::default()
             })
             .collect();
-        latest(&all, latest_rule).map(|at| all[at].finished_at / DAY)
+        select(&all, latest_rule.rule())
+            .chosen
+            .map(|at| all[at].finished_at / DAY)
     }
 
     /// A description, the snapshots as `(day, files)` pairs (negative: partial), and the day that should be chosen.

@@ -138,13 +138,19 @@ impl OfflineRepository {
             .as_ref()
             .is_some_and(|inventory| inventory.written_at == 0);
         repository.read_roots(|_, id| needs_all || id == snapshot).await?;
-        if let Some(journal) = repository.roots.get(&snapshot).map(streams::journal_of)
-            // List again, because part of the stream tail may have moved into new pages meanwhile.
-            && repository.read_tail(journal).await?
-        {
-            repository.list_roots().await?;
-        }
+        repository.read_tail_of(snapshot).await?;
         Ok(repository)
+    }
+
+    /// Reads the stream tail of a snapshot's journal.
+    pub async fn read_tail_of(&mut self, snapshot: SnapshotId) -> Result<()> {
+        if let Some(journal) = self.roots.get(&snapshot).map(streams::journal_of)
+            // List again, because part of the stream tail may have moved into new pages meanwhile.
+            && self.read_tail(journal).await?
+        {
+            self.list_roots().await?;
+        }
+        Ok(())
     }
 
     /// Reads only the keys and the catalog backup.

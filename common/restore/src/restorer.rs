@@ -6,7 +6,7 @@ use crate::{
     read::verify::CancelOnDrop,
     shown, target_dir,
 };
-use holdfast_core::{Code, ErrorKind, count_of};
+use holdfast_core::{Code, ErrorKind, Fault, count_of};
 use serde::Serialize;
 use std::{
     collections::BTreeMap,
@@ -136,6 +136,13 @@ pub struct Report {
 }
 
 impl Report {
+    /// Fails if the restore is partial.
+    pub fn verdict(&self) -> Result<(), Fault> {
+        (self.missing.as_ref()).map_or(Ok(()), |missing| {
+            Err(Fault::new(ErrorKind::Partial, missing.clone()))
+        })
+    }
+
     /// Moves the coded notes to the others, for output that has no codes.
     #[must_use]
     pub fn without_codes(mut self) -> Self {

@@ -22,7 +22,6 @@ mod source;
 mod source_members;
 mod source_spec;
 mod stream;
-mod succession;
 mod test_restore;
 #[cfg(test)]
 mod tests;
@@ -40,7 +39,11 @@ pub use holdfast_net::job_records::{
     ClusterRecovery, ClusterReport, DamagedBlock, Recovered, RecoverySpec, ReplayedWal, RestoreOptions,
     RestoredTablespace, RunStats, StartedServer, TableRows, TestCheck,
 };
-pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep, items::Loss};
+pub use holdfast_policy::{
+    RecoveryPoint, Replay, RestoreStep,
+    items::Loss,
+    succession::{MovedFiles, Origin, OriginalState, Succession},
+};
 pub(crate) use job_kind::EXTRA_SUFFIX;
 pub use job_kind::Purpose;
 pub use journal::{
@@ -65,7 +68,6 @@ pub use source_members::{
 };
 pub use source_spec::{FilesSpec, PostgresMethod, PostgresSpec, SourceRestoreSpec, SourceSpec};
 pub use stream::{ExpiredRanges, JournalMode, Streaming};
-pub use succession::{MovedFiles, Origin, OriginalState, Succession};
 pub use test_restore::{TestReport, TestRestoreSpec, TestSummary, Verdict};
 pub use version::Version;
 

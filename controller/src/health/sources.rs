@@ -64,7 +64,7 @@ impl Health {
             if let Some(reason) = withdrawal(view, &source.source)?
                 && !view.is_retired(source)?
             {
-                super::withdrawn::check(view, source, reason, report)?;
+                super::withdrawn::check(view, source, &reason.to_string(), report)?;
                 continue;
             }
             let forecast = forecast_schedule(view, policies, source, now)?;

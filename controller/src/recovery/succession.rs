@@ -16,6 +16,7 @@ use crate::{
     fleet::Fleet,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_policy::succession::{End, final_successor};
 use holdfast_recovery::Finding;
 
 /// Where the data of some sources is backed up.
@@ -73,20 +74,18 @@ pub(crate) fn replacement<'s>(
     fleet: &dyn Fleet,
     source: &'s Source,
 ) -> Result<Option<&'s SourceRef>> {
-    let mut links = source.successions.iter();
-    let Some(link) = links.rfind(|link| link.is_in_force() && !link.is_reversed && !link.leaves_data) else {
+    let Some(successor) = final_successor(&source.successions) else {
         return Ok(None);
     };
     // A source that can still be backed up on schedule remains monitored.
     let is_active =
         source.agents().any(|agent| fleet.is_connected(agent)) && view.source_plan(&source.source)?.is_some();
-    Ok((!is_active).then_some(&link.successor))
+    Ok((!is_active).then_some(successor))
 }
 
-/// The reason why a source has ended, if its host has withdrawn it. Its newest backup is then not the current state.
-pub(crate) fn withdrawal(view: &impl Queries, source: &SourceRef) -> Result<Option<&'static str>> {
-    let reason = "its host stopped protecting it with `holdfast-agent protect --undo`";
-    Ok(view.registration(source)?.is_withdrawn.then_some(reason))
+/// The end of a source that its host has withdrawn.
+pub(crate) fn withdrawal(view: &impl Queries, source: &SourceRef) -> Result<Option<End>> {
+    Ok(view.registration(source)?.is_withdrawn.then_some(End::Withdrawn))
 }
 
 /// Whether every member of a group has a [`replacement`].

@@ -52,9 +52,7 @@ pub(super) fn days_since_end(
     let Some(newest) = newest.filter(|_| policy.policy.paused_from.is_some()) else {
         return Ok(Vec::new());
     };
-    let links = view.source(name)?.map(|source| source.successions);
-    let has_moved =
-        (links.iter().flatten()).any(|link| link.is_in_force() && !link.is_reversed && !link.leaves_data);
+    let has_moved = view.source(name)?.is_some_and(|source| source.has_moved());
     if !has_moved && withdrawal(view, name)?.is_none() {
         return Ok(Vec::new());
     }

@@ -9,10 +9,11 @@ use crate::{
     losses,
     rows::SnapshotRow,
 };
-use holdfast_core::{Result, SnapshotId};
+use holdfast_core::{Result, SnapshotId, SourceRef, UnixMillis};
 use holdfast_job::gap::Cause;
 use holdfast_restore::{
-    latest::{LatestRule, Scope},
+    OfflineRepository, Snapshot,
+    latest::{LatestRule, Scope, selection::gaps::Gaps},
     pattern::is_pattern,
 };
 use std::path::Path;
@@ -26,22 +27,36 @@ pub struct OlderVersion {
     pub item: String,
     /// The parts of the item that were requested.
     pub paths: Vec<String>,
-    pub snapshot: SnapshotRow,
-    /// Whether it only supplies the files that the selected snapshot could not read.
-    pub only_missing: bool,
-    /// Whether the selected snapshot has a damaged or torn version of it.
-    pub replaces_damage: bool,
-    /// Whether no better version can exist, because a test has found that of the next snapshot corrupt.
-    pub is_best: bool,
+    pub source: SourceRef,
+    pub snapshot: SnapshotId,
+    pub finished_at: UnixMillis,
+    pub defect: Defect,
+}
+
+/// What is wrong with an item in the selected snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Defect {
+    Lost,
+    /// Some of its files could not be read. The older version supplies only those.
+    Unreadable,
+    /// It is damaged or torn.
+    Damaged,
+    /// A test found it corrupt, and the previous snapshot has it intact, so no better version can exist.
+    JustCorrupted,
+}
+
+/// An item whose last intact copy is in the snapshot `copy`.
+struct Candidate {
+    item: String,
+    copy: SnapshotId,
+    defect: Defect,
 }
 
 /// Returns none unless the request is for a file source, and names no snapshot and no pattern.
 pub async fn older_versions(cluster: &Cluster, request: &RestoreRequest) -> Result<Vec<OlderVersion>> {
     let mut request = request.clone();
-    let wanted = match &request.scope {
-        Scope::All => vec!["/".to_owned()],
-        Scope::Paths(paths) if paths.iter().all(|path| is_plain_path(path)) => paths.clone(),
-        _ => return Ok(Vec::new()),
+    let Some(wanted) = plain_paths(&request.scope) else {
+        return Ok(Vec::new());
     };
     let source = request.address.source.clone();
     if matches!(request.address.at, At::Snapshot(_)) || !cluster.has_files(&source).await? {
@@ -59,58 +74,130 @@ pub async fn older_versions(cluster: &Cluster, request: &RestoreRequest) -> Resu
         return Ok(Vec::new());
     };
 
-    let mut candidates = Vec::new();
+    let mut lost_items = Vec::new();
     for lost in losses::lacking_items(newest).filter(|lost| request.scope.covers(&lost.path)) {
-        // The selection itself then returns to an older snapshot.
-        if lost.last_copy.is_none() || !losses::has_other_items(newest, &request.scope) {
-            return Ok(Vec::new());
+        match lost.last_copy {
+            Some(copy) if losses::has_other_items(newest, &request.scope) => {
+                lost_items.push((lost.path.clone(), copy));
+            }
+            // The selection itself then returns to an older snapshot.
+            _ => return Ok(Vec::new()),
         }
-        candidates.push((lost.path.clone(), lost.last_copy, false, false));
     }
+    let is_older = |row: &&SnapshotRow| row.is_visible() && row.sequence < newest.sequence;
+    let previous = all.iter().find(is_older).map(|row| row.id);
     let gaps = gaps::within(&source, newest.id, &all, &request.scope);
-    for open in gaps.open {
-        let previous = all
-            .iter()
-            .find(|row| row.is_visible() && row.sequence < newest.sequence);
-        let is_best = open.gap.cause == Cause::Corrupt
-            && open.found_in == newest.id
-            && open.last_intact == previous.map(|row| row.id);
-        let only_missing = open.gap.cause == Cause::Unreadable;
-        if candidates.iter().all(|(item, ..)| *item != open.gap.item) {
-            candidates.push((open.gap.item, open.last_intact, only_missing, is_best));
-        }
-    }
-    candidates.retain(|(item, copy, ..)| copy.is_some() && is_plain_path(item));
+    let candidates = candidates(lost_items, gaps, previous);
     if candidates.is_empty() || cluster.context.keys(newest.vault)?.is_none() {
         return Ok(Vec::new());
     }
 
     let opener = Opener::new(cluster).await?;
     let mut versions = Vec::new();
-    for (item, copy, only_missing, is_best) in candidates.into_iter().take(VERSIONS_MAX) {
-        let Some(row) = copy.and_then(find) else { continue };
-        let Ok(snapshot) = opener.open(row).await else {
-            continue;
-        };
-        let mut paths = Vec::new();
-        for path in wanted.iter().filter_map(|path| overlap(path, &item)) {
-            // The item may have been created after that snapshot.
-            if snapshot.lookup(path.as_bytes()).await.is_ok() {
-                paths.push(path.to_owned());
-            }
-        }
-        if !paths.is_empty() {
-            versions.push(OlderVersion {
-                replaces_damage: !only_missing && losses::lacking_items(newest).all(|lost| lost.path != item),
-                item,
-                paths,
-                snapshot: row.clone(),
-                only_missing,
-                is_best,
-            });
+    for candidate in candidates {
+        if let Some(row) = find(candidate.copy)
+            && let Ok(copy) = opener.open(row).await
+        {
+            versions.extend(candidate.find_in(&copy, row.finished_millis, &wanted).await);
         }
     }
     Ok(versions)
+}
+
+/// Like [`older_versions`], for the selected snapshot of a file source in a store.
+pub async fn older_versions_in_store(
+    repository: &OfflineRepository,
+    selected: &Snapshot,
+    scope: &Scope,
+) -> Vec<OlderVersion> {
+    let Some(wanted) = plain_paths(scope) else {
+        return Vec::new();
+    };
+    let root = &selected.root().clear;
+    let losses = repository.losses_within(selected, scope).into_iter();
+    let lost_items = losses.filter_map(|loss| Some((loss.path.clone(), loss.last_copy?)));
+    let (all, _) = repository.select(&root.source, UnixMillis::MAX, LatestRule::Files.rule());
+    let previous = all.into_iter().skip_while(|id| *id != root.snapshot).nth(1);
+    let gaps = repository.gaps_within(selected, scope);
+    let mut versions = Vec::new();
+    for candidate in candidates(lost_items.collect(), gaps, previous) {
+        // The catalog backup is unsigned, so it could name a snapshot of another source.
+        if let Ok(copy) = repository.snapshot(candidate.copy).await
+            && copy.root().clear.source == root.source
+        {
+            let finished_at = copy.root().clear.finished_at;
+            versions.extend(candidate.find_in(&copy, finished_at, &wanted).await);
+        }
+    }
+    versions
+}
+
+/// `lost_items` has the last copy of each lost item. `previous` is the snapshot before the selected one.
+fn candidates(
+    lost_items: Vec<(String, SnapshotId)>,
+    gaps: Gaps,
+    previous: Option<SnapshotId>,
+) -> Vec<Candidate> {
+    let mut found =
+        Vec::from_iter((lost_items.into_iter()).map(|(item, copy)| (item, Some(copy), Defect::Lost)));
+    for open in gaps.open {
+        let is_recent = open.found_in == gaps.snapshot && open.last_intact == previous;
+        let defect = match open.gap.cause {
+            Cause::Unreadable => Defect::Unreadable,
+            Cause::Corrupt if is_recent => Defect::JustCorrupted,
+            _ => Defect::Damaged,
+        };
+        if found.iter().all(|(item, ..)| *item != open.gap.item) {
+            found.push((open.gap.item, open.last_intact, defect));
+        }
+    }
+    (found.into_iter())
+        .filter_map(|(item, copy, defect)| {
+            Some(Candidate {
+                item,
+                copy: copy?,
+                defect,
+            })
+        })
+        .filter(|candidate| is_plain_path(&candidate.item))
+        .take(VERSIONS_MAX)
+        .collect()
+}
+
+impl Candidate {
+    /// Returns `None` if `copy` has none of the `wanted` parts of the item, which may have been created later.
+    async fn find_in(
+        self,
+        copy: &Snapshot,
+        finished_at: UnixMillis,
+        wanted: &[String],
+    ) -> Option<OlderVersion> {
+        let mut paths = Vec::new();
+        for path in wanted {
+            if let Some(path) = overlap(path, &self.item)
+                && copy.lookup(path.as_bytes()).await.is_ok()
+            {
+                paths.push(path.to_owned());
+            }
+        }
+        (!paths.is_empty()).then(|| OlderVersion {
+            item: self.item,
+            paths,
+            source: copy.root().clear.source.clone(),
+            snapshot: self.copy,
+            finished_at,
+            defect: self.defect,
+        })
+    }
+}
+
+/// The paths that a scope selects, unless it has a pattern.
+fn plain_paths(scope: &Scope) -> Option<Vec<String>> {
+    match scope {
+        Scope::All => Some(vec!["/".to_owned()]),
+        Scope::Paths(paths) if paths.iter().all(|path| is_plain_path(path)) => Some(paths.clone()),
+        _ => None,
+    }
 }
 
 fn is_plain_path(path: &str) -> bool {

@@ -267,6 +267,12 @@ impl RecoveryOptions {
         is_implied.then_some(RecoveryTarget::Latest)
     }
 
+    /// Whether the options name a time or a position, as opposed to the latest state.
+    pub fn names_point(&self) -> bool {
+        let names_time = self.at.as_deref().is_some_and(|text| text != "latest");
+        names_time || self.xid.is_some() || self.lsn.is_some() || self.name.is_some()
+    }
+
     /// Whether the options specify or imply a target.
     pub fn has_target(&self) -> Result<bool> {
         Ok(self.target()?.or_else(|| self.implied_target()).is_some())

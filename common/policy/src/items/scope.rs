@@ -55,6 +55,15 @@ impl Scope {
         }
     }
 
+    /// Excludes the items that are taken from other snapshots.
+    #[must_use]
+    pub fn without(self, items: Vec<String>) -> Self {
+        match items.is_empty() {
+            true => self,
+            false => Self::Without(Box::new(self), items),
+        }
+    }
+
     pub fn selects_paths(&self) -> bool {
         matches!(self, Self::Paths(_))
     }

@@ -15,6 +15,7 @@ use holdfast_policy::{
         gaps::{self, Evidence, Gaps},
         select,
     },
+    succession::{End, final_successor},
 };
 
 impl OfflineRepository {
@@ -40,6 +41,26 @@ impl OfflineRepository {
         }));
         let ids = found.iter().map(|snapshot| snapshot.id).collect();
         (ids, select(&candidates, rule))
+    }
+
+    /// Why a source has ended, unless it has been backed up again since the catalog backup.
+    pub fn end_of(&self, source: &SourceRef) -> Option<End> {
+        let inventory = self.inventory.as_ref()?;
+        let mut own = self.roots.values().filter(|root| root.clear.source == *source);
+        if own.any(|root| root.clear.started_at > inventory.written_at) {
+            return None;
+        }
+        let successor_of = |source: &SourceRef| {
+            let record = inventory.sources.iter().find(|record| record.source == *source)?;
+            final_successor(&record.successions)
+        };
+        // The successor may have been replaced too. The limit guards against a forged cycle.
+        let successors = std::iter::successors(successor_of(source), |source| successor_of(source));
+        if let Some(last) = successors.take(inventory.sources.len()).last() {
+            return Some(End::ReplacedBy(last.clone()));
+        }
+        let (_, registration) = inventory.registrations.iter().find(|(name, _)| name == source)?;
+        registration.is_withdrawn.then_some(End::Withdrawn)
     }
 
     /// The warning for a restore of a snapshot that is known to be damaged or suspect.

@@ -34,6 +34,10 @@ pub(super) struct Inventory {
     pub tails: Vec<(SourceRef, String, u64)>,
     #[serde(default, skip_serializing)]
     pub findings: Vec<(SourceRef, FindingsRecord)>,
+    #[serde(default, skip_serializing)]
+    pub sources: Vec<SourceRecord>,
+    #[serde(default, skip_serializing)]
+    pub registrations: Vec<(SourceRef, RegistrationRecord)>,
     /// Whether the store has a newer catalog backup that the kit does not open, as it does after a takeover.
     #[serde(skip)]
     pub is_superseded: bool,
@@ -71,6 +75,19 @@ pub(super) struct SnapshotRecord {
     pub last_test: Option<TestRecord>,
     #[serde(default, skip_serializing)]
     pub anomaly: Option<serde::de::IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct SourceRecord {
+    pub source: SourceRef,
+    #[serde(default)]
+    pub successions: Vec<holdfast_policy::succession::Succession>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RegistrationRecord {
+    pub is_withdrawn: bool,
 }
 
 #[derive(Default, Deserialize)]

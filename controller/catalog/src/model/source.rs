@@ -152,8 +152,7 @@ impl Source {
 
     /// Whether its application has moved to a successor, and has not come back.
     pub fn has_moved(&self) -> bool {
-        let is_final = |link: &Succession| link.is_in_force() && !link.is_reversed && !link.leaves_data;
-        self.successions.iter().any(is_final)
+        holdfast_policy::succession::final_successor(&self.successions).is_some()
     }
 
     /// Whether its kind archives changes between snapshots.

@@ -9,14 +9,14 @@ use crate::{
 };
 use holdfast_client::{data::Opener, latest::Completeness};
 use holdfast_core::{
-    Fault, Result, SnapshotId, SourceRef,
+    Fault, Result, SnapshotId, SourceRef, UnixMillis,
     fault::{invalid, io, not_found},
     message,
 };
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
     OfflineRepository, RestoreError, Snapshot,
-    latest::{Candidate, LatestRule, latest},
+    latest::LatestRule,
     mount::{ListedSnapshot, SnapshotList, SnapshotMount},
 };
 use std::{path::PathBuf, time::Duration};
@@ -163,23 +163,22 @@ struct StoreSnapshots {
 
 impl StoreSnapshots {
     fn choose(&self, address: &Address) -> Result<SnapshotId> {
-        let mut all = self.repository.snapshots();
-        all.retain(|snapshot| {
-            snapshot.source == self.source
-                && match address.at {
-                    At::Latest => true,
-                    At::Snapshot(id) => snapshot.id == id,
-                    At::Time(time) => snapshot.finished_at <= time,
-                }
-        });
-        all.reverse();
-        let candidates = all.iter().map(|snapshot| Candidate {
-            finished_at: snapshot.finished_at,
-            files: Some(snapshot.files),
-            partial: snapshot.partial,
-        });
-        let index = latest(&candidates.collect::<Vec<_>>(), LatestRule::Files).unwrap_or(0);
-        all.get(index).map(|snapshot| snapshot.id).ok_or_else(|| {
+        let time = match address.at {
+            At::Time(time) => time,
+            At::Latest | At::Snapshot(_) => UnixMillis::MAX,
+        };
+        let (ids, selection) = self
+            .repository
+            .select(&self.source, time, LatestRule::Files.rule());
+        let chosen = match address.at {
+            At::Snapshot(id) => {
+                let mut all = self.repository.snapshots().into_iter();
+                all.any(|found| found.id == id && found.source == self.source)
+                    .then_some(id)
+            }
+            At::Latest | At::Time(_) => ids.get(selection.chosen.unwrap_or(0)).copied(),
+        };
+        chosen.ok_or_else(|| {
             not_found(format!("this store has no such snapshot of {}", self.source))
                 .with_hint("holdfastctl recover --from STORE --kit FILE --list")
         })

@@ -11,7 +11,9 @@ use crate::{
     cli::RecoverArgs,
     output::{self, Format, bytes, columns, short_time, time},
 };
-use holdfast_client::restore::{LocalRestore, partial_warning, replay_for};
+use holdfast_client::restore::{
+    FileOptions, LocalRestore, OlderVersion, older_versions_in_store, partial_warning, replay_for,
+};
 use holdfast_core::{
     Fault, HasKind as _, Result, SnapshotId, SourceRef, StoreId, VaultId,
     fault::{invalid, unsupported},
@@ -25,7 +27,7 @@ use holdfast_restore::{Cause, OfflineRepository, RecoveredSnapshot, Snapshot, re
 use holdfast_store::{
     BucketStore, DirStore, MARKER, Store, StoreError, StoreKind, is_world_accessible, marker_hint,
 };
-use selection::Choice;
+use selection::{Choice, Chosen};
 use serde::Serialize;
 use std::{
     collections::BTreeSet,
@@ -113,22 +115,40 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
     let Some(text) = args.snapshot.clone() else {
         return list(&open_repository(store, &kit).await?, args.output.output).await;
     };
-    let chosen = match selection::choose(&store, &kit, &text, &args).await? {
-        Choice::Snapshot(chosen) => chosen,
+    let (mut repository, chosen) = match selection::choose(store, &kit, &text, &args).await? {
+        Choice::Snapshot(repository, chosen) => (*repository, chosen),
         Choice::Logs(repository, source) => return super::logs::recover(&args, *repository, source).await,
     };
+    let snapshot = open_chosen(&mut repository, &chosen, &mut args).await?;
+    let scope = restore::by_kind::Request::from(&args).scope();
+    let has_files = snapshot.root().sealed.source_kind().is_none() && !is_cluster(&snapshot);
+    let versions = match has_files && !chosen.is_named {
+        true => older_versions_in_store(&repository, &snapshot, &scope).await,
+        false => Vec::new(),
+    };
+    let mut restore = FromStore {
+        args,
+        repository,
+        snapshot,
+        chosen,
+    };
+    restore::older::run(&mut restore, &scope, &versions).await
+}
+
+/// Opens the chosen snapshot and its journal, and warns about what the store lacks.
+async fn open_chosen(
+    repository: &mut OfflineRepository,
+    chosen: &Chosen,
+    args: &mut RecoverArgs,
+) -> Result<Snapshot> {
     let id = chosen.id;
-    let mut repository = OfflineRepository::open_one(store, &kit, id).await?;
     // An error is returned only below, after the warnings that may explain it.
     let opened = repository.snapshot(id).await;
     if let Ok(snapshot) = &opened {
-        selection::set_target(&mut args, &mut repository, snapshot, &chosen).await?;
+        selection::set_target(args, repository, snapshot, chosen).await?;
     }
-    let args = &args;
-    let options = args.target.clone();
-    let target = options.target()?.or_else(|| options.implied_target());
-    findings::warn_opened(&repository);
-    if target.is_some()
+    findings::warn_opened(repository);
+    if args.target.has_target()?
         && let Some(at) = repository.export_time()
     {
         message!(
@@ -136,12 +156,49 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
             short_time(at)
         );
     }
-    let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, Fault::from(error)))?;
+    let snapshot = opened.map_err(|error| findings::add_cause_hint(repository, id, Fault::from(error)))?;
     findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
     if let Some(warning) = repository.damage_warning(id) {
         message!("warning: {warning}");
     }
-    let scope = restore::by_kind::Request::from(args).scope();
+    Ok(snapshot)
+}
+
+struct FromStore {
+    args: RecoverArgs,
+    repository: OfflineRepository,
+    snapshot: Snapshot,
+    chosen: Chosen,
+}
+
+impl restore::older::Passes for FromStore {
+    fn files(&mut self) -> &mut FileOptions {
+        &mut self.args.files
+    }
+
+    async fn restore_selected(&mut self, supplied: Vec<String>) -> Result<Option<Fault>> {
+        let snapshot = self.snapshot.clone();
+        restore_snapshot(&self.args, &self.repository, snapshot, &self.chosen, supplied).await
+    }
+
+    async fn restore_older(&mut self, version: &OlderVersion) -> Result<Option<Fault>> {
+        let snapshot = self.repository.snapshot(version.snapshot).await?;
+        let chosen = Chosen::selected(version.snapshot);
+        restore_snapshot(&self.args, &self.repository, snapshot, &chosen, Vec::new()).await
+    }
+}
+
+/// Restores one snapshot, and returns the data that it could not deliver, apart from the `supplied` items.
+async fn restore_snapshot(
+    args: &RecoverArgs,
+    repository: &OfflineRepository,
+    snapshot: Snapshot,
+    chosen: &Chosen,
+    supplied: Vec<String>,
+) -> Result<Option<Fault>> {
+    let options = args.target.clone();
+    let target = options.target()?.or_else(|| options.implied_target());
+    let scope = restore::by_kind::Request::from(args).scope().without(supplied);
     let mut gaps = repository.gaps_within(&snapshot, &scope);
     let losses = repository.losses_within(&snapshot, &scope);
     if !args.dump.table.is_empty() {
@@ -151,18 +208,21 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
         gaps.refuse_damage()?;
     }
     let is_replay = target.is_some();
-    let verdict = || gaps.verdict().and_then(|()| chosen.verdict(is_replay, &losses));
-    let replay = stream_replay(args, &repository, &snapshot).await?;
+    let shortfall = gaps
+        .verdict()
+        .and_then(|()| chosen.verdict(is_replay, &losses))
+        .err();
+    let replay = stream_replay(args, repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
-        None => recover_to(args, target, &repository, &snapshot)?,
+        None => recover_to(args, target, repository, &snapshot)?,
     };
     let request = restore::by_kind::Request::from(args).replaying(replay);
     if let Some(restore) = request
         .prepare_with_recovery(&snapshot, recover_to.as_ref())
         .await?
     {
-        return restore.run_locally().await.and_then(|()| verdict());
+        return restore.run_locally().await.map(|()| shortfall);
     }
     let target_dir = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
     let files = args.files.clone();
@@ -181,7 +241,7 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
         locked: args.locked,
     });
     restore::restore_locally(&local, &args.files, &backups, args.output.output).await?;
-    verdict()
+    Ok(shortfall)
 }
 
 /// Returns the commands to replay after the snapshot of a continuous source. Returns `None` for other snapshots,

@@ -6,7 +6,7 @@ mod confirm;
 pub(crate) mod description;
 pub(crate) mod group;
 pub(crate) mod in_place;
-mod older;
+pub(super) mod older;
 pub(super) mod on_agent;
 pub(crate) mod original;
 mod owners;
@@ -28,12 +28,11 @@ use crate::{
     rows::ClusterReportRow,
 };
 use by_kind::KindRestore;
-use holdfast_client::restore::Shortfall;
 use holdfast_client::restore::{
-    FileOptions, LocalRestore, Prepared, RestoreRequest, Work, prepare, prepare_without_keys,
-    refuse_rollback_within, select, select_replay, with_spool_hint,
+    FileOptions, LocalRestore, OlderVersion, Prepared, RestoreRequest, Shortfall, Work, older_versions,
+    prepare, prepare_without_keys, refuse_rollback_within, select, select_replay, with_spool_hint,
 };
-use holdfast_core::{Code, Result, SnapshotId, message};
+use holdfast_core::{Code, Fault, Result, SnapshotId, message};
 use holdfast_driver_postgres::restore::{RecoverTo, connect_command};
 use holdfast_job::gap::Cause;
 use holdfast_net::trace::in_phase;
@@ -63,7 +62,40 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
     if let (Some(target), None) = (&args.to, &args.agent) {
         confirm::warn_if_transient(target);
     }
-    older::run(cluster, address, args).await
+    let request = request::from_args(address.clone(), args);
+    let versions = older_versions(cluster, &request).await?;
+    let mut restore = ThroughControllers {
+        cluster,
+        address,
+        args,
+    };
+    older::run(&mut restore, &request.scope, &versions).await
+}
+
+struct ThroughControllers<'r> {
+    cluster: &'r Cluster,
+    address: Address,
+    args: &'r mut RestoreArgs,
+}
+
+impl older::Passes for ThroughControllers<'_> {
+    fn files(&mut self) -> &mut FileOptions {
+        &mut self.args.files
+    }
+
+    async fn restore_selected(&mut self, supplied: Vec<String>) -> Result<Option<Fault>> {
+        self.args.supplied = supplied;
+        let shortfall = run_one(self.cluster, self.address.clone(), self.args).await;
+        self.args.supplied.clear();
+        Ok(shortfall?.verdict().err())
+    }
+
+    async fn restore_older(&mut self, version: &OlderVersion) -> Result<Option<Fault>> {
+        // With a time instead of an ID, the snapshot's origin is verified as for any selected one.
+        let address = Address::new(version.source.clone(), At::Time(version.finished_at));
+        self.args.target.at = None;
+        Ok(run_one(self.cluster, address, self.args).await?.verdict().err())
+    }
 }
 
 /// Restores one snapshot, and returns what it could not deliver.

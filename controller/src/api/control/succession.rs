@@ -19,6 +19,7 @@ use crate::{
     wire::invalid,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
+use holdfast_policy::succession::End;
 use holdfast_proto::v1;
 
 impl Control {
@@ -94,9 +95,10 @@ impl Control {
             },
         )?;
         let mut notes: Vec<String> = followed.findings.iter().map(ToString::to_string).collect();
-        let successor = match (is_group, followed.chains.concat().pop()) {
-            (true, _) => followed.group.map(|name| name.to_string()),
-            (false, link) => link.map(|link| link.successor.to_string()),
+        let last_source = followed.chains.concat().pop().map(|link| link.successor);
+        let successor = match is_group {
+            true => followed.group.map(|name| name.to_string()),
+            false => last_source.as_ref().map(SourceRef::to_string),
         };
         let successor = successor.filter(|name| *name != request.group && *name != request.source);
         if let Some(group) = &successor {
@@ -109,13 +111,14 @@ impl Control {
         if let ([name], false) = (&sources[..], is_group)
             && let Some(source) = view.source(name)?
         {
-            ended = match replacement(&view, &*self.fleet, &source)?.and(successor.as_ref()) {
-                Some(successor) => Some(format!("{successor} replaced it after a recovery")),
-                None => withdrawal(&view, name)?.map(Into::into),
+            let last_source = last_source.filter(|last| last != name);
+            ended = match replacement(&view, &*self.fleet, &source)?.and(last_source) {
+                Some(successor) => Some(End::ReplacedBy(successor)),
+                None => withdrawal(&view, name)?,
             };
         }
         Ok(v1::FindSuccessorResponse {
-            ended: ended.unwrap_or_default(),
+            ended: ended.map(|end| end.to_string()).unwrap_or_default(),
             successor: successor.unwrap_or_default(),
             notes,
         })

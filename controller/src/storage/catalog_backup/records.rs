@@ -401,6 +401,7 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
     view.group_of(&source.source)?
         .map(|group| group.last_number)
         .hash(hasher);
+    source.has_moved().hash(hasher);
     for loss in &shortfall.losses {
         (&loss.path, loss.until).hash(hasher);
     }

@@ -2,7 +2,10 @@
 //! the promised age.
 
 use super::*;
-use holdfast_restore::latest::{Candidate, LatestRule, latest};
+use holdfast_restore::latest::{
+    LatestRule,
+    selection::{Candidate, Counts, select},
+};
 use proptest::{
     prelude::*,
     sample::select,
@@ -62,15 +65,22 @@ fn selected(scenario: &Scenario) -> Option<Snapshot> {
     let all = scenario.snapshots();
     let candidate = |snapshot: &Snapshot| Candidate {
         finished_at: snapshot.finished_at,
-        files: Some(snapshot.stats.files),
+        counts: Some(Counts {
+            files: snapshot.stats.files,
+            bytes: 0,
+        }),
         partial: snapshot.partial,
+        ..Candidate::default()
     };
     let rule = if scenario.is_database {
         LatestRule::Cluster
     } else {
         LatestRule::Files
     };
-    latest(&all.iter().map(candidate).collect::<Vec<_>>(), rule).map(|index| all[index].clone())
+    let candidates = Vec::from_iter(all.iter().map(candidate));
+    select(&candidates, rule.rule())
+        .chosen
+        .map(|index| all[index].clone())
 }
 
 /// Checks the verdict after each event, and returns the states that occurred.

@@ -111,6 +111,9 @@ impl DatabaseRules for ClusterRules {
             FileType::Symlink => EntryKind::Link,
             _ => EntryKind::Special,
         };
+        if let Some(plan) = &self.plan {
+            plan.see(&self.layout, self.place, path);
+        }
         match self.layout.treatment(self.place, path, kind) {
             Treatment::Keep if kind == EntryKind::File && self.is_unlogged(path, dir) => EntryAction::Leave,
             Treatment::Keep | Treatment::Tablespace(_) => EntryAction::Take,

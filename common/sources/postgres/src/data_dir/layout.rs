@@ -178,6 +178,16 @@ impl Layout {
         self.is_database(place, &names)
     }
 
+    /// If `path` is the initialisation fork of an unlogged relation, returns the OID of its database.
+    pub fn database_of_init_fork(&self, place: Place, path: &[u8]) -> Option<u32> {
+        if !path.ends_with(b"_init") {
+            return None;
+        }
+        let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
+        let (_, directory) = names.split_last()?;
+        decimal_u32(directory.last()?).filter(|_| self.is_database(place, directory))
+    }
+
     /// Whether a symbolic link at this path points to a part of the cluster that was moved elsewhere. A backup would
     /// hold only the link and not its target. A server started from a restored copy on the same host would follow the
     /// link and write into the original cluster's files.

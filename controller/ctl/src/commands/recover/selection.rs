@@ -7,7 +7,7 @@ use crate::{
 };
 use holdfast_core::{
     ErrorKind, Fault, Result, SnapshotId, SourceRef, UnixMillis,
-    fault::{invalid, not_found},
+    fault::{conflict, invalid, not_found},
     message,
 };
 use holdfast_drivers::position_of;
@@ -15,7 +15,7 @@ use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
     OfflineRepository, Snapshot,
     latest::{
-        Loss,
+        End, Loss,
         selection::{Flaw, Measure, Rule},
     },
 };
@@ -25,7 +25,7 @@ use std::sync::Arc;
 const LIST: &str = "holdfastctl recover --from STORE --kit FILE --list";
 
 pub(super) enum Choice {
-    Snapshot(Chosen),
+    Snapshot(Box<OfflineRepository>, Chosen),
     /// The source has no snapshots, so it may be a log source.
     Logs(Box<OfflineRepository>, SourceRef),
 }
@@ -39,6 +39,15 @@ pub(super) struct Chosen {
 }
 
 impl Chosen {
+    /// A snapshot that the user has not named.
+    pub fn selected(id: SnapshotId) -> Self {
+        Self {
+            id,
+            is_named: false,
+            partial: None,
+        }
+    }
+
     /// The result of a restore that has otherwise succeeded.
     pub fn verdict(&self, is_replay: bool, losses: &[&Loss]) -> Result<()> {
         let describe = |loss: &&Loss| match loss.last_copy {
@@ -59,16 +68,11 @@ impl Chosen {
 
 /// `text` is the ID of a snapshot, a source, or `SOURCE@SNAPSHOT`.
 pub(super) async fn choose(
-    store: &Arc<dyn Store>,
+    store: Arc<dyn Store>,
     kit: &RecoveryKit,
     text: &str,
     args: &RecoverArgs,
 ) -> Result<Choice> {
-    let named = |id| Chosen {
-        id,
-        is_named: true,
-        partial: None,
-    };
     let source = match (text.parse(), text.parse::<Address>()) {
         (Ok(id), _)
         | (
@@ -76,7 +80,14 @@ pub(super) async fn choose(
             Ok(Address {
                 at: At::Snapshot(id), ..
             }),
-        ) => return Ok(Choice::Snapshot(named(id))),
+        ) => {
+            let repository = OfflineRepository::open_one(store, kit, id).await?;
+            let chosen = Chosen {
+                is_named: true,
+                ..Chosen::selected(id)
+            };
+            return Ok(Choice::Snapshot(Box::new(repository), chosen));
+        }
         (
             _,
             Ok(Address {
@@ -89,11 +100,24 @@ pub(super) async fn choose(
             return Err(invalid(problem).with_hint(LIST));
         }
     };
-    let repository = OfflineRepository::open(Arc::clone(store), kit).await?;
+    let mut repository = OfflineRepository::open(store, kit).await?;
     let (all, _) = repository.select(&source, UnixMillis::MAX, Rule::complete(Measure::None));
     let Some(newest) = all.first() else {
         return Ok(Choice::Logs(Box::new(repository), source));
     };
+    if let Some(end) = repository.end_of(&source).filter(|_| !args.target.names_point()) {
+        let hint = match &end {
+            End::ReplacedBy(successor) => {
+                format!("recover {successor} instead, or name a time such as --at now")
+            }
+            End::Withdrawn => {
+                "recover the source that has the current data, or name a time such as --at now".into()
+            }
+        };
+        return Err(
+            conflict(format!("{source} has ended, because {end}; nothing was restored")).with_hint(hint),
+        );
+    }
     let time = match args.target.at.as_deref().map(parse_at).transpose()? {
         Some(At::Time(time)) => time,
         _ => UnixMillis::MAX,
@@ -114,11 +138,12 @@ pub(super) async fn choose(
         );
     }
     let partial = selection.reasons().find(|(_, flaw)| *flaw == Flaw::Partial);
-    Ok(Choice::Snapshot(Chosen {
-        id,
-        is_named: false,
+    let chosen = Chosen {
         partial: partial.map(|(index, _)| ids[index]),
-    }))
+        ..Chosen::selected(id)
+    };
+    repository.read_tail_of(id).await?;
+    Ok(Choice::Snapshot(Box::new(repository), chosen))
 }
 
 fn measure_of(snapshot: &Snapshot) -> Measure {

@@ -453,10 +453,7 @@ impl KindRestore {
         for note in report.notes.iter().filter(|note| !printed.contains(note)) {
             message!("note: {note}");
         }
-        match &report.missing {
-            Some(missing) => Err(Fault::new(holdfast_core::ErrorKind::Partial, missing.clone())),
-            None => Ok(()),
-        }
+        report.verdict()
     }
 
     /// The job's parameters. Fails if an agent cannot run this restore.

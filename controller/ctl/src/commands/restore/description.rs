@@ -35,11 +35,11 @@ impl Description {
 
     pub(crate) fn of_report(report: Report) -> Self {
         Self {
+            outcome: report.verdict(),
             summary: None,
             statement: Some(report.summary),
             has_no_files: false,
             messages: report.notes.iter().map(|note| format!("note: {note}")).collect(),
-            outcome: Ok(()),
         }
     }
 

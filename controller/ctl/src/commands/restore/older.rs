@@ -1,83 +1,82 @@
 //! Restores the newest intact version of each file of a source, if these are in several snapshots.
 
-use super::{request, run_one};
-use crate::{
-    address::{Address, At},
-    cli::RestoreArgs,
-    cluster::Cluster,
-    output::{self, short_time},
-};
-use holdfast_client::restore::{OlderVersion, older_versions};
+use crate::output::{self, short_time};
+use holdfast_client::restore::{Defect, FileOptions, OlderVersion};
 use holdfast_core::{ErrorKind, Fault, Result, escape, fault::conflict, message};
+use holdfast_restore::latest::Scope;
 
-pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
-    let request = request::from_args(address.clone(), args);
-    let versions = older_versions(cluster, &request).await?;
-    if let [version] = &versions[..]
-        && request.scope.is_within(&[&version.item])
-        && !version.only_missing
+/// A restore through the controllers or from a store. Each pass returns the data that it could not deliver, if any.
+pub(in crate::commands) trait Passes {
+    fn files(&mut self) -> &mut FileOptions;
+
+    /// Restores the selected snapshot. Its defects in the `supplied` items are ignored.
+    async fn restore_selected(&mut self, supplied: Vec<String>) -> Result<Option<Fault>>;
+
+    async fn restore_older(&mut self, version: &OlderVersion) -> Result<Option<Fault>>;
+}
+
+pub(in crate::commands) async fn run(
+    restore: &mut impl Passes,
+    scope: &Scope,
+    versions: &[OlderVersion],
+) -> Result<()> {
+    if let [version] = versions
+        && scope.is_within(&[&version.item])
+        && version.defect != Defect::Unreadable
     {
         message!("note: {}", describe(version));
-        args.target.at = None;
-        run_one(cluster, address_of(version), args).await?.verdict()?;
-        return if version.is_best {
-            Ok(())
-        } else {
-            Err(mixed(&versions))
+        return match restore.restore_older(version).await? {
+            Some(shortfall) => Err(shortfall),
+            None if version.defect == Defect::JustCorrupted => Ok(()),
+            None => Err(mixed(versions)),
         };
     }
     // In place, the application would see the damaged version for a while.
-    if let Some(version) = versions.iter().find(|version| version.replaces_damage)
-        && args.files.overwrites()
+    let is_damaged =
+        |version: &&OlderVersion| matches!(version.defect, Defect::Damaged | Defect::JustCorrupted);
+    if let Some(version) = versions.iter().find(is_damaged)
+        && restore.files().overwrites()
     {
-        let (source, item) = (&address.source, escape(&version.item));
+        let OlderVersion { source, snapshot, .. } = version;
         let text = format!(
-            "the newest copy of {item} is damaged or doubtful, and snapshot {} has an intact one; nothing was restored",
-            version.snapshot.id
+            "the newest copy of {} is damaged or doubtful, and snapshot {snapshot} has an intact one; nothing was restored",
+            escape(&version.item)
         );
         return Err(conflict(text).with_hint(format!(
-            "restore to a new directory, select files with --path, or name a snapshot of `holdfastctl get snapshots {source}`"
+            "restore to a new directory, select files with --path, or name a snapshot such as {source}@{snapshot}"
         )));
     }
-    if versions.is_empty() || args.files.in_place {
-        return run_one(cluster, address, args).await?.verdict();
+    if versions.is_empty() || restore.files().in_place {
+        return restore.restore_selected(Vec::new()).await?.map_or(Ok(()), Err);
     }
 
-    args.supplied = versions.iter().map(|version| version.item.clone()).collect();
-    let shortfall = run_one(cluster, address, args).await?;
-    args.supplied.clear();
-    if !args.files.dry_run {
-        // The target was empty, so these restores replace only what the first has written.
-        args.target.at = None;
-        args.files.in_place = true;
-        args.files.yes = true;
-        for version in &versions {
-            args.files.paths = version.paths.iter().map(Into::into).collect();
-            args.files.only_missing = version.only_missing;
-            args.files.overwrite = !version.only_missing;
-            let (restored, _report) = output::capture(run_one(cluster, address_of(version), args)).await;
+    let supplied = versions.iter().map(|version| version.item.clone()).collect();
+    let shortfall = restore.restore_selected(supplied).await?;
+    if !restore.files().dry_run {
+        for version in versions {
+            // The target was empty, so this replaces only what the first pass has written.
+            let files = restore.files();
+            files.in_place = true;
+            files.yes = true;
+            files.paths = version.paths.iter().map(Into::into).collect();
+            files.only_missing = version.defect == Defect::Unreadable;
+            files.overwrite = !files.only_missing;
+            let (restored, _report) = output::capture(restore.restore_older(version)).await;
             restored?;
         }
     }
-    if let Err(fault) = shortfall.verdict() {
+    if let Some(fault) = shortfall {
         crate::report::fault(&fault);
     }
-    Err(mixed(&versions))
-}
-
-/// An address with a time, so that the snapshot's origin is verified as for any selected one.
-fn address_of(version: &OlderVersion) -> Address {
-    let row = &version.snapshot;
-    Address::new(row.source.clone(), At::Time(row.finished_millis))
+    Err(mixed(versions))
 }
 
 fn describe(version: &OlderVersion) -> String {
-    let row = &version.snapshot;
     format!(
         "{} is taken from snapshot {} of {}, which has its last intact copy",
         escape(&version.item),
-        row.id,
-        short_time(row.finished_millis)
+        version.snapshot,
+        short_time(version.finished_at)
     )
 }
 

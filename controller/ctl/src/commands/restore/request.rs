@@ -18,10 +18,7 @@ pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest 
         to: args.dir().to_path_buf(),
         delete: args.delete,
         files: args.files.clone(),
-        scope: match &args.supplied[..] {
-            [] => scope,
-            items => Scope::Without(Box::new(scope), items.to_vec()),
-        },
+        scope: scope.without(args.supplied.clone()),
         recovery: RecoveryOptions {
             before: args.before.and_then(EventId::stream_position),
             ..args.target.clone()

@@ -32,10 +32,7 @@ pub(super) async fn warn(cluster: &Cluster, address: &Address, args: &RestoreArg
 
 /// Refuses to restore the latest state of a source that has ended, because that state is not current.
 pub(super) async fn refuse_ended(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
-    let target = &args.target;
-    let names_time = target.at.as_deref().is_some_and(|text| text != "latest");
-    let names_position = target.xid.is_some() || target.lsn.is_some() || target.name.is_some();
-    if names_time || names_position || args.before.is_some() {
+    if args.target.names_point() || args.before.is_some() {
         return Ok(());
     }
     refuse_latest_of_ended(cluster, address).await

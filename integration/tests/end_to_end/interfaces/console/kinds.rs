@@ -117,10 +117,10 @@ fn each_target_is_restored_to_a_directory(cluster: &Cluster, console: &Console, 
     for (time, reason) in [
         (
             "2025-10-26 02:30",
-            "Enter 2025-10-26T02:30:00+02:00 or 2025-10-26T02:30:00+01:00",
+            "can mean 2025-10-26T02:30:00+02:00 or 2025-10-26T02:30:00+01:00",
         ),
         ("2025-03-30 02:30", "does not exist"),
-        ("2025-01-01 10:00 Mars/Olympus", "does not exist"),
+        ("2025-01-01 10:00 Mars/Olympus", "unknown time zone"),
     ] {
         let refused = console.submit(&directory, &[to, until, ("at", time), ("zone", "Europe/Berlin")]);
         let _ = refused.expect(400).shows(&[reason]);

@@ -112,7 +112,7 @@ impl LogicalRestorer {
                 dump.describe_replay(&mut report);
                 // A restore of tables has already refused the outdated ones.
                 let accepts_loss = replay.is_some_and(|replay| replay.options.accept_loss);
-                if tables.is_empty() && !accepts_loss && !job.options.dry_run {
+                if tables.is_empty() && !accepts_loss {
                     report.missing = dump.replay.as_ref().and_then(|replay| replay.shortfall());
                 }
                 report.notes.extend(dump.manifest.notes);

@@ -240,7 +240,7 @@ impl Replay {
         tables.extend(applied.iter().flat_map(|applied| applied.missing.clone()));
         (!tables.is_empty()).then(|| {
             let names = list_first(&Vec::from_iter(tables), LISTED_MAX);
-            format!("the rows of these tables are older than the others: {names}")
+            format!("the rows of these tables are older than the others: {names}; --accept-loss accepts that")
         })
     }
 

@@ -6,7 +6,8 @@
 
 use holdfast_core::limits::SEGMENT_LEN;
 use holdfast_postgres::{
-    ChangedPages, Fork, Lsn, PAGE_LEN, PAGES_PER_MASK, PageCheck, RelationFile, RelationId, page_lsn,
+    ChangedPages, Fork, Layout, Lsn, PAGE_LEN, PAGES_PER_MASK, PageCheck, Place, RelationFile, RelationId,
+    page_lsn,
 };
 use std::{
     path::Path,
@@ -31,6 +32,17 @@ pub struct ReadPlan {
     pub reads_unchanged_files: bool,
     /// Set if the parent snapshot is an increment, and this backup is not.
     pub audit: Option<Audit>,
+    /// Collects the OIDs of the databases in which the backup finds unlogged relations.
+    pub unlogged_databases: parking_lot::Mutex<std::collections::BTreeSet<u32>>,
+}
+
+impl ReadPlan {
+    /// Records the database of a file if that shows an unlogged relation.
+    pub fn see(&self, layout: &Layout, place: Place, path: &[u8]) {
+        if let Some(database) = layout.database_of_init_fork(place, path) {
+            self.unlogged_databases.lock().insert(database);
+        }
+    }
 }
 
 /// The search for a page that increments have missed.

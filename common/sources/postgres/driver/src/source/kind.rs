@@ -249,13 +249,16 @@ impl Capture for PostgresCapture {
             self.resources = Some(held);
             (outcome, decision)
         };
+        if let Some(decision) = decision.as_ref().filter(|_| !self.omits_unlogged) {
+            let databases = decision.plan.unlogged_databases.lock().clone();
+            outcome
+                .gaps
+                .extend(super::unlogged::gaps(&self.request, &databases).await);
+        }
         let missed_page = decision.as_ref().and_then(|decision| decision.missed_page());
         self.warnings = Vec::from_iter(missed_page.map(|page| missed_page_warning(writer.source, page)));
         self.read_notes
             .extend(decision.and_then(|decision| decision.note));
-        if !self.omits_unlogged {
-            outcome.gaps.extend(super::unlogged::gaps(&self.request).await);
-        }
         outcome.measures.items = rows.map(|rows| rows.live);
         // A crash or a failover resets the statistics, and a table that was never analysed then appears to be empty. A
         // drop in the row count may therefore be such a reset, unless the statistics also show many deleted rows.

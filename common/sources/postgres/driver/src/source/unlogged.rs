@@ -2,14 +2,14 @@
 
 use super::{
     BackupContext,
-    rows::IS_COUNTED,
     session::{Session, column},
 };
-use holdfast_core::Result;
+use holdfast_core::{ErrorKind, Fault, Result};
 use holdfast_job::gap::{Cause, Gap};
 use holdfast_policy::items::database_item;
 use holdfast_restore::list_first;
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::Instant;
 
 /// Lists the unlogged tables and sequences of one database, without locking them. An extension refills its own.
 pub const TABLES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
@@ -19,37 +19,60 @@ pub const TABLES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class
 pub const LISTED_MAX: usize = 5;
 /// Timeout for all databases together.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const REMEDY: &str = "run ALTER TABLE … SET LOGGED, or accept that with `holdfast-agent protect postgres \
+    --omit-unlogged` or `omit_unlogged = true` in agent.toml";
 
-/// Returns a gap for each database with such tables. A database that cannot be queried does not affect the backup.
-pub async fn gaps(request: &BackupContext) -> Vec<Gap> {
+/// Returns the gaps of the databases with these OIDs, whose files include unlogged relations. Only a query that succeeds
+/// can show that all of them belong to extensions.
+pub async fn gaps(request: &BackupContext, oids: &BTreeSet<u32>) -> Vec<Gap> {
+    if oids.is_empty() {
+        return Vec::new();
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let oids = Vec::from_iter(oids.iter().map(u32::to_string)).join(", ");
+    // A connection limit of -2 marks a database that is being dropped.
+    let sql = format!(
+        "SELECT datname::text FROM pg_database WHERE oid IN ({oids}) AND datconnlimit <> -2 ORDER BY 1"
+    );
+    let gap = |item: String, subject: &str, tables: String| {
+        let text =
+            format!("the rows of the unlogged tables of {subject} are not backed up ({tables}); {REMEDY}");
+        Gap::new(Cause::UnloggedTables, item, text)
+    };
+    let unlisted = |error: Fault| format!("they cannot be listed: {error}");
+    let databases = match names(request, None, &sql, deadline).await {
+        Ok(databases) => databases,
+        Err(error) => return vec![gap(String::new(), "some databases", unlisted(error))],
+    };
     let mut gaps = Vec::new();
-    if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, search(request, &mut gaps)).await {
-        tracing::debug!(%error, "cannot search for unlogged tables");
+    for database in databases {
+        let tables = match names(request, Some(&database), TABLES, deadline).await {
+            Ok(tables) if tables.is_empty() => continue,
+            Ok(tables) => list_first(&tables, LISTED_MAX),
+            Err(error) => unlisted(error),
+        };
+        let item = database_item(&database);
+        gaps.push(gap(item.clone(), &item, tables));
     }
     gaps
 }
 
-async fn search(request: &BackupContext, gaps: &mut Vec<Gap>) -> Result<()> {
-    let sql = format!(
-        "SELECT datname::text FROM pg_database WHERE {IS_COUNTED} AND has_database_privilege(oid, 'CONNECT') ORDER BY 1"
-    );
-    for database in names(request, None, &sql).await? {
-        // It may have been dropped meanwhile.
-        let tables = names(request, Some(&database), TABLES).await.unwrap_or_default();
-        if !tables.is_empty() {
-            let text = format!(
-                "the rows of the unlogged tables of database {database} are not backed up ({}); run ALTER TABLE … SET \
-                 LOGGED, or accept that with `holdfast-agent protect postgres --omit-unlogged` or `omit_unlogged = true` \
-                 in agent.toml",
-                list_first(&tables, LISTED_MAX)
-            );
-            gaps.push(Gap::new(Cause::UnloggedTables, database_item(&database), text));
-        }
-    }
-    Ok(())
+async fn names(
+    request: &BackupContext,
+    database: Option<&str>,
+    sql: &str,
+    deadline: Instant,
+) -> Result<Vec<String>> {
+    let result = tokio::time::timeout_at(deadline, query(request, database, sql)).await;
+    result.unwrap_or_else(|_| {
+        Err(Fault::new(
+            ErrorKind::Unavailable,
+            "the server did not respond in time",
+        ))
+    })
 }
 
-async fn names(request: &BackupContext, database: Option<&str>, sql: &str) -> Result<Vec<String>> {
+async fn query(request: &BackupContext, database: Option<&str>, sql: &str) -> Result<Vec<String>> {
     const ACTION: &str = "search for unlogged tables";
     let mut settings = request.settings.clone();
     if let Some(name) = database {

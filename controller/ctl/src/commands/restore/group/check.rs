@@ -52,6 +52,7 @@ pub(super) async fn check(
     match (&planned.method, &args.agent) {
         (Method::Kind(restore), None) => {
             let report = restore.run(restore.options()).await?;
+            report.verdict()?;
             complete_until = *report.counts.get(RECOVERED_UNTIL).unwrap_or(&complete_until);
         }
         (Method::Kind(restore), Some(agent)) => {

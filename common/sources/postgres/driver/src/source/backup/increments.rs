@@ -94,7 +94,7 @@ pub(super) struct Started<'s> {
 
 /// How one backup is read.
 pub(in crate::source) struct Decision {
-    pub(super) plan: Arc<ReadPlan>,
+    pub plan: Arc<ReadPlan>,
     pub(super) reading: Reading,
     /// Set if the backup is an increment.
     pub(super) parent: Option<Parent>,

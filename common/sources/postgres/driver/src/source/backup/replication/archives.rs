@@ -137,6 +137,7 @@ impl<'a> Archives<'a> {
         let mut is_empty = true;
         self.for_each_entry(backup, Some(tablespace), |this, header, content| {
             is_empty = false;
+            this.plan.see(&this.layout, Place::Tablespace, &header.path);
             store(
                 &this.layout,
                 this.increment,
@@ -173,6 +174,7 @@ impl<'a> Archives<'a> {
             } else if let Some(name) = header.path.strip_prefix(b"pg_wal/") {
                 this.store_wal(streams, name, header, content)
             } else {
+                this.plan.see(&this.layout, Place::DataDirectory, &header.path);
                 store(
                     &this.layout,
                     this.increment,

@@ -3,7 +3,7 @@
 
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 /// One recovery of a source's data. It is recorded once the successor has a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +46,30 @@ impl Succession {
     /// Whether the application has moved to the successor. Otherwise, an operator has yet to decide that.
     pub fn is_in_force(&self) -> bool {
         matches!(self.state, OriginalState::Lost | OriginalState::Retired)
+    }
+}
+
+/// The source to which an application has moved with all its data, unless it has come back.
+pub fn final_successor(links: &[Succession]) -> Option<&SourceRef> {
+    let is_final = |link: &&Succession| link.is_in_force() && !link.is_reversed && !link.leaves_data;
+    links.iter().rfind(is_final).map(|link| &link.successor)
+}
+
+/// Why a source has ended. Its newest backup is then not the current state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum End {
+    Withdrawn,
+    ReplacedBy(SourceRef),
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Withdrawn => {
+                formatter.write_str("its host stopped protecting it with `holdfast-agent protect --undo`")
+            }
+            Self::ReplacedBy(successor) => write!(formatter, "{successor} replaced it after a recovery"),
+        }
     }
 }
 
