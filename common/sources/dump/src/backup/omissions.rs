@@ -4,9 +4,14 @@ use super::Problem;
 use crate::{Client, Content, Result, sql::quoted};
 use holdfast_core::count_of;
 use serde::Deserialize;
+use std::time::Duration;
 
-/// A standby that has received WAL but replayed no commit for this many seconds is reported.
+/// A standby that has replayed no commit for this many seconds is reported, unless it replays the WAL that it has received.
 const REPLAY_LAG_MAX: u32 = 300;
+/// How often the replay position is checked, at intervals of `REPLAY_CHECK_INTERVAL`. An idle primary can take 25 seconds
+/// to send the end of a record that spans several pages.
+const REPLAY_CHECKS_MAX: u32 = 30;
+const REPLAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the fields of `Omissions`. `hidden_mappings` counts the user mappings whose options `pg_user_mappings` hides
 /// from this role, by negating that view's own condition. `owners` ignores the objects of extensions, and includes the owner of the
@@ -93,17 +98,7 @@ impl Omissions {
 /// Reports a standby whose rows may be older than the primary's, and whether that is certain. It is not certain for a
 /// standby that replays an archive, or that hides its state.
 pub(super) fn stale_standby(client: &Client) -> Result<Option<(Problem, bool)>> {
-    let state = client.query::<(Option<String>, Option<String>, bool)>(&format!(
-        "SELECT json_build_array(CASE
-            WHEN pg_is_wal_replay_paused() THEN 'has paused its replay'
-            WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver) THEN 'receives no WAL from a primary'
-            WHEN pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn()
-                AND pg_last_xact_replay_timestamp() < now() - interval '{REPLAY_LAG_MAX} s' THEN 'is behind in its replay' END,
-         to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
-         pg_is_wal_replay_paused() OR EXISTS (SELECT FROM pg_stat_wal_receiver)
-            OR NOT EXISTS (SELECT FROM pg_settings WHERE name = 'restore_command' AND setting <> ''))"
-    ));
-    let (reason, replayed, is_certain) = match state {
+    let (reason, replayed, is_certain) = match standby_state(client) {
         Ok(state) => state,
         // Some managed services do not provide these functions.
         Err(error) => (
@@ -125,4 +120,47 @@ pub(super) fn stale_standby(client: &Client) -> Result<Option<(Problem, bool)>> 
         is_fatal: false,
     });
     Ok(problem.map(|problem| (problem, is_certain)))
+}
+
+/// Returns why the standby is stale, the time of its last replayed commit, and whether staleness would be certain.
+fn standby_state(client: &Client) -> Result<(Option<String>, Option<String>, bool)> {
+    // The last value is the position that replay must reach. During a transaction, the primary sends complete pages, so
+    // the received WAL ends inside a record and replay stops short of it. A delayed standby gets no such allowance,
+    // because its last page may contain commits.
+    let query = format!(
+        "SELECT json_build_array(CASE
+            WHEN pg_is_wal_replay_paused() THEN 'has paused its replay'
+            WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver) THEN 'receives no WAL from a primary' END,
+         to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
+         pg_is_wal_replay_paused() OR EXISTS (SELECT FROM pg_stat_wal_receiver)
+            OR NOT EXISTS (SELECT FROM pg_settings WHERE name = 'restore_command' AND setting <> ''),
+         CASE WHEN pg_last_xact_replay_timestamp() < now() - interval '{REPLAY_LAG_MAX} s'
+            THEN pg_last_wal_receive_lsn() - '0/0' - CASE
+                WHEN current_setting('recovery_min_apply_delay')::interval > interval '{REPLAY_LAG_MAX} s' THEN 0
+                ELSE current_setting('wal_block_size')::int END END)"
+    );
+    let (mut reason, replayed, is_certain, target): (Option<String>, Option<String>, bool, Option<u64>) =
+        client.query(&query)?;
+    if reason.is_none()
+        && let Some(target) = target
+        && !replay_reaches(client, target)?
+    {
+        reason = Some("is behind in its replay".into());
+    }
+    Ok((reason, replayed, is_certain))
+}
+
+/// Waits a limited time for the standby to replay WAL up to the byte position `target`, and returns whether it has.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a dump runs on a blocking thread, and a query that sleeps could itself delay the replay"
+)]
+fn replay_reaches(client: &Client, target: u64) -> Result<bool> {
+    for _ in 0..REPLAY_CHECKS_MAX {
+        if client.query::<u64>("SELECT to_json(pg_last_wal_replay_lsn() - '0/0')")? >= target {
+            return Ok(true);
+        }
+        std::thread::sleep(REPLAY_CHECK_INTERVAL);
+    }
+    Ok(false)
 }
