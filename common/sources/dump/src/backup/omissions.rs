@@ -15,7 +15,8 @@ const REPLAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the fields of `Omissions`. `hidden_mappings` counts the user mappings whose options `pg_user_mappings` hides
 /// from this role, by negating that view's own condition. `owners` ignores the objects of extensions, and includes the owner of the
-/// schema `public` (OID 2200) from version 15, whose `pg_dump` records it.
+/// schema `public` (OID 2200) from version 15, whose `pg_dump` records it. `unlogged_on_standby` ignores the relations of
+/// extensions, except their configuration, because no dump contains their data.
 const OMISSIONS_QUERY: &str = "SELECT json_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'owners', ARRAY(SELECT rolname FROM pg_roles WHERE rolname <> 'pg_database_owner' AND oid IN (
@@ -36,8 +37,11 @@ const OMISSIONS_QUERY: &str = "SELECT json_build_object(
     'subscriptions', (SELECT count(subname) FROM pg_subscription
         WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())),
     'foreign_tables', (SELECT count(*) FROM pg_class WHERE relkind = 'f'),
-    'unlogged_on_standby', ARRAY(SELECT json_build_array(nspname, relname) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
-        WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery() ORDER BY nspname, relname),
+    'unlogged_on_standby', ARRAY(SELECT json_build_array(nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery()
+            AND (c.oid IN (SELECT unnest(extconfig) FROM pg_extension)
+                OR NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'))
+        ORDER BY nspname, relname),
     'has_local_money', 1000::money::text <> '$1,000.00' AND EXISTS (SELECT FROM pg_attribute
         WHERE atttypid IN (SELECT oid FROM pg_type WHERE 'money'::regtype IN (oid, typelem, typbasetype)) AND attrelid >= 16384))";
 
