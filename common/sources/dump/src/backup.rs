@@ -70,9 +70,6 @@ pub struct Problem {
     pub is_fatal: bool,
 }
 
-/// Maximum number of tables that a gap names.
-const LISTED_TABLES_MAX: usize = 5;
-
 /// The plan of a dump: the selected databases and the problems found.
 pub struct Plan {
     /// The problems that `check` reports.
@@ -338,16 +335,13 @@ impl Plan {
         let omissions = Omissions::find(&self.client.in_database(name))?;
         let unreadable = omissions.unreadable_tables();
         let unlogged = Vec::from_iter(unreadable.filter(|table| !selection.omitted.contains(table)));
-        if !unlogged.is_empty() && settings.content != Content::Schema {
-            let text = format!(
-                "a standby has no rows of the unlogged tables of database {name:?} ({}); dump the primary, or add them \
-                 to exclude_tables",
-                holdfast_restore::list_first(&unlogged, LISTED_TABLES_MAX)
-            );
-            self.gaps
-                .push((Some(name.into()), Gap::new(Cause::UnloggedTables, "", text)));
+        selection.omitted.extend_from_slice(&unlogged);
+        let sequences = omissions.unreadable_sequences(&selection.omitted);
+        if settings.content != Content::Schema
+            && let Some(gap) = omissions::unlogged_gap(name, &unlogged, &sequences)
+        {
+            self.gaps.push((Some(name.into()), gap));
         }
-        selection.omitted.extend(unlogged);
         let notes = omissions.notes(settings.content).into_iter();
         self.manifest
             .notes

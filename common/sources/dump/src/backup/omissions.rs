@@ -3,6 +3,8 @@
 use super::Problem;
 use crate::{Client, Content, Result, sql::quoted};
 use holdfast_core::count_of;
+use holdfast_job::gap::{Cause, Gap};
+use holdfast_restore::list_first;
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -12,11 +14,13 @@ const REPLAY_LAG_MAX: u32 = 300;
 /// to send the end of a record that spans several pages.
 const REPLAY_CHECKS_MAX: u32 = 30;
 const REPLAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of tables, and of sequences, that a gap names.
+const LISTED_MAX: usize = 5;
 
 /// Returns the fields of `Omissions`. `hidden_mappings` counts the user mappings whose options `pg_user_mappings` hides
 /// from this role, by negating that view's own condition. `owners` ignores the objects of extensions, and includes the owner of the
 /// schema `public` (OID 2200) from version 15, whose `pg_dump` records it. `unlogged_on_standby` ignores the relations of
-/// extensions, except their configuration, because no dump contains their data.
+/// extensions and their identity sequences, except configuration tables, because no dump contains their data.
 const OMISSIONS_QUERY: &str = "SELECT json_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'owners', ARRAY(SELECT rolname FROM pg_roles WHERE rolname <> 'pg_database_owner' AND oid IN (
@@ -37,10 +41,14 @@ const OMISSIONS_QUERY: &str = "SELECT json_build_object(
     'subscriptions', (SELECT count(subname) FROM pg_subscription
         WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())),
     'foreign_tables', (SELECT count(*) FROM pg_class WHERE relkind = 'f'),
-    'unlogged_on_standby', ARRAY(SELECT json_build_array(nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-        WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery()
+    'unlogged_on_standby', ARRAY(SELECT json_build_object('schema', nspname, 'name', relname, 'is_sequence', relkind = 'S',
+            'owner', (SELECT min(t.relname::text) FROM pg_depend JOIN pg_class t ON t.oid = refobjid
+                WHERE classid = c.tableoid AND objid = c.oid AND refclassid = c.tableoid AND refobjsubid > 0 AND deptype IN ('a', 'i')))
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE relkind IN ('r', 'S') AND relpersistence = 'u' AND pg_is_in_recovery()
             AND (c.oid IN (SELECT unnest(extconfig) FROM pg_extension)
-                OR NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'))
+                OR NOT EXISTS (SELECT FROM pg_depend e WHERE e.classid = c.tableoid AND e.deptype = 'e' AND e.objid IN (SELECT c.oid
+                    UNION ALL SELECT refobjid FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'i')))
         ORDER BY nspname, relname),
     'has_local_money', 1000::money::text <> '$1,000.00' AND EXISTS (SELECT FROM pg_attribute
         WHERE atttypid IN (SELECT oid FROM pg_type WHERE 'money'::regtype IN (oid, typelem, typbasetype)) AND attrelid >= 16384))";
@@ -54,8 +62,18 @@ pub(super) struct Omissions {
     hidden_mappings: u64,
     subscriptions: u64,
     foreign_tables: u64,
-    unlogged_on_standby: Vec<(String, String)>,
+    unlogged_on_standby: Vec<Unlogged>,
     has_local_money: bool,
+}
+
+/// An unlogged table or sequence.
+#[derive(Deserialize)]
+struct Unlogged {
+    schema: String,
+    name: String,
+    is_sequence: bool,
+    /// The table that owns a sequence. Both are always in the same schema.
+    owner: Option<String>,
 }
 
 impl Omissions {
@@ -65,7 +83,20 @@ impl Omissions {
 
     /// The quoted names of the tables that the server cannot read: the unlogged tables of a standby.
     pub fn unreadable_tables(&self) -> impl Iterator<Item = String> {
-        (self.unlogged_on_standby.iter()).map(|(schema, name)| quoted(schema, name))
+        (self.unlogged_on_standby.iter())
+            .filter(|relation| !relation.is_sequence)
+            .map(|table| quoted(&table.schema, &table.name))
+    }
+
+    /// The quoted names of the sequences that the server cannot read, except those of the `omitted` tables.
+    pub fn unreadable_sequences(&self, omitted: &[String]) -> Vec<String> {
+        let has_omitted_owner = |sequence: &Unlogged| {
+            (sequence.owner.as_ref()).is_some_and(|table| omitted.contains(&quoted(&sequence.schema, table)))
+        };
+        (self.unlogged_on_standby.iter())
+            .filter(|relation| relation.is_sequence && !has_omitted_owner(relation))
+            .map(|sequence| quoted(&sequence.schema, &sequence.name))
+            .collect()
     }
 
     pub fn notes(&self, content: Content) -> Vec<String> {
@@ -97,6 +128,26 @@ impl Omissions {
         }
         notes
     }
+}
+
+/// The gap for the unlogged tables and sequences of a standby's database, if it has any.
+pub(super) fn unlogged_gap(database: &str, tables: &[String], sequences: &[String]) -> Option<Gap> {
+    let mut parts = Vec::new();
+    if !tables.is_empty() {
+        parts.push(format!(
+            "a standby has no rows of the unlogged tables of database {database:?} ({}); dump the primary, or add them \
+             to exclude_tables",
+            list_first(tables, LISTED_MAX)
+        ));
+    }
+    if !sequences.is_empty() {
+        parts.push(format!(
+            "a standby has no values of the unlogged sequences of database {database:?} ({}), so a restore resets them; \
+             dump the primary, or run ALTER SEQUENCE … SET LOGGED",
+            list_first(sequences, LISTED_MAX)
+        ));
+    }
+    (!parts.is_empty()).then(|| Gap::new(Cause::UnloggedTables, "", parts.join("; ")))
 }
 
 /// Reports a standby whose rows may be older than the primary's, and whether that is certain. It is not certain for a
@@ -167,4 +218,40 @@ fn replay_reaches(client: &Client, target: u64) -> Result<bool> {
         std::thread::sleep(REPLAY_CHECK_INTERVAL);
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sequence_of_an_omitted_table_is_not_reported() {
+        let relation = |name: &str, is_sequence: bool, owner: Option<&str>| Unlogged {
+            schema: "public".into(),
+            name: name.into(),
+            is_sequence,
+            owner: owner.map(String::from),
+        };
+        let omissions = Omissions {
+            extensions: Vec::new(),
+            owners: Vec::new(),
+            time_zone: "UTC".into(),
+            hidden_mappings: 0,
+            subscriptions: 0,
+            foreign_tables: 0,
+            unlogged_on_standby: vec![
+                relation("cache", false, None),
+                relation("cache_id", true, Some("cache")),
+                relation("orders_id", true, Some("orders")),
+                relation("tickets", true, None),
+            ],
+            has_local_money: false,
+        };
+        let tables = Vec::from_iter(omissions.unreadable_tables());
+        assert_eq!(tables, [quoted("public", "cache")]);
+        assert_eq!(
+            omissions.unreadable_sequences(&tables),
+            [quoted("public", "orders_id"), quoted("public", "tickets")]
+        );
+    }
 }
