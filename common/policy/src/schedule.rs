@@ -111,10 +111,12 @@ impl Schedule {
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed)
             .build();
-        let cron = parser.parse(text).map_err(|error| ScheduleError::Pattern {
-            text: text.to_owned(),
-            why: error.to_string(),
-        })?;
+        let cron = parser
+            .parse(&without_empty_entries(text))
+            .map_err(|error| ScheduleError::Pattern {
+                text: text.to_owned(),
+                why: error.to_string(),
+            })?;
         let schedule = Self(Timing::Cron(Box::new(cron), zone));
         if schedule.next(from).is_none() {
             return Err(ScheduleError::Never(text.to_owned()));
@@ -191,6 +193,20 @@ impl Schedule {
         }
         known
     }
+}
+
+/// Removes empty list entries, as in `2,14,`. Stored schedules may have them, and the parser refuses them.
+fn without_empty_entries(text: &str) -> String {
+    let fields = text.split_whitespace().map(|field| {
+        let entries: Vec<&str> = field.split(',').filter(|entry| !entry.is_empty()).collect();
+        // A field without any entry is left for the parser to refuse.
+        if entries.is_empty() {
+            field.to_owned()
+        } else {
+            entries.join(",")
+        }
+    });
+    fields.collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the first instant after `after` at which the local time matches the pattern, including in a repeated hour.

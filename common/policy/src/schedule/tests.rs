@@ -208,3 +208,13 @@ fn day_steps_that_differ_from_cron_are_detected_and_still_parse() {
         assert!(Schedule::parse(text, "UTC", 0).is_ok(), "{text}");
     }
 }
+
+#[test]
+fn empty_list_entries_are_ignored() {
+    for text in ["0 2,14, * * *", "0 ,2,14 * * *", "0, 2,,14 * * *"] {
+        let schedule = Schedule::parse(text, "UTC", 0).unwrap();
+        assert_eq!(schedule.next(0), Some(2 * 3_600_000), "{text}");
+        assert_eq!(schedule.next(2 * 3_600_000), Some(14 * 3_600_000), "{text}");
+    }
+    assert!(Schedule::parse("0 , * * *", "UTC", 0).is_err());
+}
