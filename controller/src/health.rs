@@ -323,6 +323,9 @@ impl Health {
                 .concerns
                 .push(concern.with_remedy("apply the policy again"));
         }
+        report
+            .concerns
+            .extend(policies.iter().filter_map(proof::unusable_schedule_concern));
         self.check_waiting_jobs(&view, now, &mut report.concerns)?;
         self.check_cluster(&view, now, &mut report)?;
         let storage = self.check_secondary_stores(&view, now, &mut report).await?;

@@ -38,10 +38,15 @@ impl CompiledPolicy {
         })
     }
 
-    /// The schedule of test restores, or `None` if there is none.
-    pub fn tests(&self) -> Result<Option<Schedule>> {
-        let tests = self.policy.tests(&self.record.time_zone);
-        tests.map_err(|error| self.corrupt(error))
+    /// The schedule of test restores, or `None` if there is no usable one.
+    pub fn tests(&self) -> Option<Schedule> {
+        self.policy.tests(&self.record.time_zone).ok().flatten()
+    }
+
+    /// Why `test_restore` is unusable, if it is. An earlier release may have accepted it, and backups do not need it.
+    pub(crate) fn tests_problem(&self) -> Option<String> {
+        let error = self.policy.tests(&self.record.time_zone).err()?;
+        Some(error.to_string())
     }
 
     /// The time from which the schedule of a source's tests counts: its last scheduled test, or when the policy was

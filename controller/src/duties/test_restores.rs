@@ -54,7 +54,7 @@ impl Duty for TestRestores {
             let Some(policy) = policies.get(&assignment.policy) else {
                 continue;
             };
-            let Some(schedule) = policy.tests()? else { continue };
+            let Some(schedule) = policy.tests() else { continue };
             let since = policy.tests_since(&assignment);
             // A time in the future must not postpone the tests.
             let since = if since > now { 0 } else { since };

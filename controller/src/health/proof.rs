@@ -12,7 +12,7 @@ use crate::{
         model::{Job, JobState, JobWork, Source, TestSummary, Verdict},
     },
     error::Result,
-    policies::Policies,
+    policies::{CompiledPolicy, Policies},
 };
 use holdfast_core::{Code, SourceRef, UnixMillis};
 use std::collections::BTreeMap;
@@ -136,7 +136,7 @@ impl Health {
             if attempt.is_none() {
                 let scheduled_at = match plan.as_ref().zip(policy) {
                     Some((plan, policy)) => policy
-                        .tests()?
+                        .tests()
                         .and_then(|schedule| schedule.next(policy.tests_since(plan))),
                     None => None,
                 };
@@ -165,6 +165,21 @@ impl Health {
         }
         Ok(())
     }
+}
+
+/// Reports a policy whose `test_restore` cannot be parsed.
+pub(super) fn unusable_schedule_concern(policy: &CompiledPolicy) -> Option<Concern> {
+    let reason = policy.tests_problem()?;
+    let name = &policy.record.name;
+    let text =
+        format!("policy {name} starts no test restores, because its `test_restore` is invalid: {reason}");
+    let concern = Concern::new(
+        kinds::test_schedule_invalid(),
+        format!("policy {name} tests"),
+        "",
+        text,
+    );
+    Some(concern.with_remedy("correct `test_restore`, and apply the policy again"))
 }
 
 fn automatic_test_due_at(source: &Source) -> UnixMillis {

@@ -103,6 +103,8 @@ kinds! {
 
     // Policies and groups
     policy_invalid(): "Policy cannot be used", "apply the policy again with `holdfastctl apply -f FILE`";
+    test_schedule_invalid(): "Test schedule cannot be used",
+        "correct `test_restore`, then run `holdfastctl apply -f FILE`";
     schedule_blocked(source): "Schedule cannot run",
         "correct the policy, then check `holdfastctl get schedule {source}`";
     zone_unnamed(): "Schedules use UTC", "set `time_zone` in each policy, for example Asia/Tokyo";
