@@ -82,8 +82,13 @@ impl DrillSettings {
         Some(self.next(since)?.saturating_add(grace))
     }
 
+    /// Why the schedule is unusable, if it is.
+    pub fn schedule_problem(&self) -> Option<String> {
+        self.parse(0).err()
+    }
+
+    /// Checks everything except the schedule's pattern and time zone.
     pub(crate) fn check(&self) -> Result<(), String> {
-        self.parse(0)?;
         if self.schedule.is_none() && (self.timezone.is_some() || self.grace.is_some()) {
             return Err("`timezone` and `grace` require `schedule`".into());
         }
@@ -233,6 +238,18 @@ mod tests {
                 assert_eq!((step.validate(), step.is_destructive()), (Ok(()), false));
             }
         }
+    }
+
+    #[test]
+    fn a_stored_plan_with_an_unusable_schedule_can_run() {
+        let steps = json!([{"name": "a", "restore": {"source": "a/b", "agent": "a", "to": "/srv"}}]);
+        let drill = json!({"schedule": "0 2 * * */FRI"});
+        let text =
+            json!({"kind": "RecoveryPlan", "name": "shop", "drill": drill, "steps": steps}).to_string();
+        assert!(RecoveryPlan::from_json(&text).is_err());
+        let settings = RecoveryPlan::from_stored(&text).unwrap().drill.unwrap();
+        assert!(settings.schedule_problem().is_some());
+        assert_eq!(settings.next(0), None);
     }
 
     #[test]

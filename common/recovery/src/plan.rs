@@ -121,9 +121,17 @@ impl RecoveryPlan {
 
     /// Parses and validates a plan.
     pub fn from_json(text: &str) -> Result<Self, String> {
+        let plan = Self::from_stored(text)?;
+        plan.check_schedule()?;
+        Ok(plan)
+    }
+
+    /// Like [`Self::from_json`], but accepts an unusable drill schedule. An earlier release may have stored one, and it
+    /// must not prevent a recovery.
+    pub fn from_stored(text: &str) -> Result<Self, String> {
         check_size(text)?;
         let plan: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        plan.check()?;
+        plan.check_runnable()?;
         Ok(plan)
     }
 
@@ -136,6 +144,19 @@ impl RecoveryPlan {
 
     /// Checks everything that does not depend on the catalog.
     pub fn check(&self) -> Result<(), String> {
+        self.check_runnable()?;
+        self.check_schedule()
+    }
+
+    fn check_schedule(&self) -> Result<(), String> {
+        match self.drill.as_ref().and_then(DrillSettings::schedule_problem) {
+            Some(why) => Err(format!("drill: {why}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::check`], but ignores the drill schedule, which a run does not need.
+    pub fn check_runnable(&self) -> Result<(), String> {
         parse_duration("rpo", self.rpo.as_deref())?;
         parse_duration("rto", self.rto.as_deref())?;
         check_text("description", &self.description)?;

@@ -23,7 +23,7 @@ pub struct PlanRecord {
 impl PlanRecord {
     /// Parses the document.
     pub fn plan(&self) -> Result<RecoveryPlan> {
-        RecoveryPlan::from_json(&self.document)
+        RecoveryPlan::from_stored(&self.document)
             .map_err(|reason| Error::invalid(format!("plan {} is invalid: {reason}", self.name)))
     }
 }

@@ -1,4 +1,4 @@
-//! Alerts for drills that failed, missed a target or are overdue.
+//! Alerts for drills that failed, missed a target, are overdue or cannot be scheduled.
 
 use super::{Concern, kinds};
 use crate::recovery::drills::PlanDrillStatus;
@@ -11,6 +11,21 @@ pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Con
     for status in statuses {
         let name = &status.plan.name;
         let subject = format!("plan {name}");
+        if let Some(reason) = status
+            .plan
+            .drill
+            .as_ref()
+            .and_then(|drill| drill.schedule_problem())
+        {
+            let text = format!("no drills are started, because `drill.schedule` is invalid: {reason}");
+            let concern = Concern::new(
+                kinds::drill_schedule_invalid(),
+                format!("drill {name} schedule"),
+                &subject,
+                text,
+            );
+            concerns.push(concern.with_remedy("correct `drill.schedule`, and apply the plan again"));
+        }
         if let Some(last) = status
             .last
             .as_ref()

@@ -309,6 +309,8 @@ kinds! {
          data is not in use";
     drill_failed(plan): "Drill did not pass",
         "see `holdfastctl plan report {plan}`, fix the cause, and run `holdfastctl plan drill {plan}`";
+    drill_schedule_invalid(): "Drill schedule cannot be used",
+        "correct `drill.schedule`, then run `holdfastctl apply -f FILE`";
     drill_overdue(plan): "No recent drill",
         "see `holdfastctl plan runs {plan}`, or run `holdfastctl plan drill {plan}`";
     standby_not_ready(): "Standby is not ready", "check the standby's server log and its section in agent.toml";

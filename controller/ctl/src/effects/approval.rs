@@ -138,7 +138,7 @@ fn policy(document: &Value) -> Option<Policy> {
 
 /// Describes the steps of a recovery plan that replace data or force a promotion.
 fn plan(details: &Value) -> Vec<String> {
-    let Ok(plan) = RecoveryPlan::from_json(&details["plan"].to_string()) else {
+    let Ok(plan) = RecoveryPlan::from_stored(&details["plan"].to_string()) else {
         return Vec::new();
     };
     // The options of `plan.run` are at the top level, and those of `plan.resume` under `decision`.

@@ -51,7 +51,7 @@ impl Control {
         let record = view.recovery_plan(&name)?.ok_or_else(|| {
             Error::not_found(format!("there is no plan {name}; see `holdfastctl get plans`"))
         })?;
-        let mut plan = RecoveryPlan::from_json(&record.document)
+        let mut plan = RecoveryPlan::from_stored(&record.document)
             .and_then(|plan| plan.check_drill().map(|()| plan))
             .map_err(|error| invalid(format!("plan {name}: {error}")))?;
         plan.consistent = request.consistent.unwrap_or(plan.consistent);

@@ -187,7 +187,7 @@ impl Control {
         plan.consistent = consistent.unwrap_or(plan.consistent);
         let agents = ReplacedAgents::parse(&plan, &agents).map_err(invalid)?;
         let plan = current::plan(&view, plan, (at != 0).then_some(at), &agents)?.plan;
-        plan.check()
+        plan.check_runnable()
             .map_err(|reason| invalid(format!("plan {}: {reason}", plan.name)))?;
         let tasks = plan.tasks();
         let mut run = Run::new(RunId::generate(), plan, kind, (at != 0).then_some(at), tasks);
