@@ -66,6 +66,8 @@ pub(super) struct Pod {
     /// Empty until the Pod is scheduled.
     pub node: String,
     pub is_running: bool,
+    /// Whether it is being deleted but still has a running container, which may write to its volumes.
+    is_shutting_down: bool,
     /// When its volumes were mounted, or else when it was started.
     started_at: Option<jiff::Timestamp>,
     claims: Vec<String>,
@@ -102,7 +104,12 @@ impl Pod {
             .into_iter()
             .chain([spec])
             .find_map(|owner| owner["securityContext"]["runAsUser"].as_u64());
+        let has_running_container = items(pod, "/status/containerStatuses")
+            .iter()
+            .chain(items(pod, "/status/initContainerStatuses"))
+            .any(|status| status["state"]["running"].is_object());
         Self {
+            is_shutting_down: object::is_terminating(pod) && has_running_container,
             node: field("/spec/nodeName"),
             is_running: pod["status"]["phase"] == "Running" && !object::is_terminating(pod),
             started_at: times.filter_map(|time| time.parse().ok()).max(),
@@ -122,6 +129,11 @@ impl Pod {
             id,
         }
     }
+
+    /// Whether it may write to its volumes although its hook is not run.
+    fn skips_hook(&self) -> bool {
+        self.is_shutting_down && self.hook.is_some()
+    }
 }
 
 /// A claim that this node reads.
@@ -135,6 +147,8 @@ pub struct Claim {
     pub location: Location,
     /// The hooks of the running Pods that use it, on any node.
     pub hooks: Vec<Hook>,
+    /// The terminating Pods that still use it, and whose hooks are not run.
+    pub skipped_hooks: Vec<PodRef>,
 }
 
 /// The claims of a source at one time.
@@ -234,11 +248,13 @@ impl Survey {
                 survey.records.claims.insert(name.clone(), record);
                 if assigned.node == node {
                     let running = users.iter().filter(|pod| pod.is_running);
+                    let skipped = users.iter().filter(|pod| pod.skips_hook());
                     survey.local.push(Claim {
                         name,
                         volume,
                         location: assigned.location,
                         hooks: running.filter_map(|pod| pod.hook.clone()).collect(),
+                        skipped_hooks: skipped.map(|pod| pod.id.clone()).collect(),
                     });
                 }
             }
@@ -304,4 +320,23 @@ fn bound_claims(client: &Client, settings: &Settings) -> Result<BTreeMap<String,
 /// An ephemeral claim is named `POD-VOLUME`. A Pod also owns the claim `TEMPLATE-POD` of a shrinking StatefulSet.
 fn is_named_after(claim: &Value, pod: &Value) -> bool {
     text(claim, "/metadata/name").starts_with(&format!("{}-", text(pod, "/name")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_terminating_pod_skips_its_hook_while_a_container_runs() {
+        let mut pod = json!({
+            "metadata": {"annotations": {"holdfast/pre-backup": "sync"}},
+            "status": {"phase": "Running", "containerStatuses": [{"state": {"running": {}}}]},
+        });
+        assert!(!Pod::of(&pod).skips_hook());
+        pod["metadata"]["deletionTimestamp"] = json!("2026-12-10T03:00:00Z");
+        assert!(Pod::of(&pod).skips_hook());
+        pod["status"]["containerStatuses"][0]["state"] = json!({"terminated": {}});
+        assert!(!Pod::of(&pod).skips_hook());
+    }
 }

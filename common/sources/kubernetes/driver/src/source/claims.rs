@@ -134,6 +134,15 @@ impl Claims {
                     ),
                 );
             }
+            for pod in &claim.skipped_hooks {
+                doubt(
+                    Cause::MissingHooks,
+                    format!(
+                        "claim {name} is read without the hooks of Pod {pod}, which is terminating but still runs"
+                    ),
+                    "run the backup again when the Pod has stopped".into(),
+                );
+            }
             for hook in claim.hooks.iter().filter(|_| config.hooks) {
                 match hook.obstacle() {
                     Some(why) => doubt(
