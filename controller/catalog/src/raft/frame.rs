@@ -21,7 +21,7 @@ const RECORD_HEADER_LEN: usize = 8;
 const KIND_ENTRIES: u32 = 1;
 const KIND_VOID_FROM: u32 = 2;
 
-/// Maximum length of a frame body; far more than one batch of entries needs.
+/// Maximum length of a frame body; far more than one entry needs. A longer batch is written as several frames.
 pub const FRAME_BODY_MAX: usize = 64 << 20;
 
 /// The decoded content of a frame.
@@ -50,6 +50,21 @@ pub fn segment_header(number: u64) -> [u8; SEGMENT_HEADER_LEN] {
     let sum = crc32c::crc32c(&header[..16]);
     header[16..].copy_from_slice(&sum.to_le_bytes());
     header
+}
+
+/// Given the lengths of entries, returns how many of the first ones belong in the next frame. That includes the first
+/// entry even if it is too long, so that [`encode_entries`] refuses it.
+pub(super) fn entries_in_next_frame(lengths: impl Iterator<Item = usize>) -> usize {
+    let mut body_len = 0;
+    let mut count = 0;
+    for len in lengths {
+        body_len += len + RECORD_HEADER_LEN;
+        if count > 0 && body_len > FRAME_BODY_MAX {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 /// Encodes a frame of entries. Also returns the offset of each entry within the frame.

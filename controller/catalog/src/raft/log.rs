@@ -229,7 +229,7 @@ impl Log {
             .collect()
     }
 
-    /// Appends encoded entries and makes them durable before returning.
+    /// Appends encoded entries as one frame, and makes them durable before returning.
     ///
     /// # Errors
     /// `NoSpace` leaves the log unchanged; any other error is fatal.

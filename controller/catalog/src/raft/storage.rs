@@ -2,6 +2,7 @@
 //! that cannot trust its log must not vote.
 
 use super::{
+    frame,
     log::{self, Log},
     types::{Entry, TypeConfig, Vote},
 };
@@ -342,7 +343,17 @@ impl Writer {
             tracing::debug!(target: "holdfast::phase", phase = "raft-append", first = first.index, last = last.index);
         }
         let started = std::time::Instant::now();
-        self.write_retrying_while_full(|log| log.append(batch));
+        // openraft does not limit the bytes of a batch. Each frame is synced before the next is written, so a crash leaves
+        // a prefix of the unacknowledged batch. A retry resumes at the frame that failed.
+        let mut unwritten = batch;
+        self.write_retrying_while_full(|log| {
+            while !unwritten.is_empty() {
+                let count = frame::entries_in_next_frame(unwritten.iter().map(|(_, bytes)| bytes.len()));
+                log.append(&unwritten[..count])?;
+                unwritten = &unwritten[count..];
+            }
+            Ok(())
+        });
         let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.shared.sync_millis.store(elapsed_ms, Ordering::Relaxed);
         let bytes: usize = batch.iter().map(|(_, bytes)| bytes.len()).sum();

@@ -305,3 +305,13 @@ fn a_single_controller_locks_out_older_programs_without_becoming_a_member() {
     log.require_level(2).unwrap();
     assert_eq!((Log::open(dir.path()).unwrap().level(), version()), (2, 3));
 }
+
+#[test]
+fn a_batch_is_split_at_the_limit_of_a_frame() {
+    let count = |lengths: &[usize]| frame::entries_in_next_frame(lengths.iter().copied());
+    let half = frame::FRAME_BODY_MAX / 2 - frame::record_header(&[]).len();
+    assert_eq!(count(&[1, 2, 3]), 3);
+    assert_eq!(count(&[half, half, 0]), 2);
+    assert_eq!(count(&[half, half + 1]), 1);
+    assert_eq!(count(&[frame::FRAME_BODY_MAX, 1]), 1);
+}
