@@ -99,6 +99,15 @@ impl Node {
         })
         .await
         .map_err(|e| Error::Internal(e.to_string()))??;
+        // After a crash, `Machine::open` may have installed a received snapshot that openraft has not seen.
+        let applied = machine.store().applied().last;
+        if let Some(applied) = applied
+            && machine.snapshot_index()? == Some(applied.index)
+        {
+            log.truncate_conflict(applied)
+                .await
+                .map_err(|e| Error::Internal(e.to_string()))?;
+        }
         let needs_snapshot = machine.defer_snapshot(log.purged())?;
 
         // Catalog time normally resumes no earlier than the last applied entry. But if the wall clock had jumped

@@ -176,6 +176,29 @@ impl LogStore {
         self.shared.disk_full.load(Ordering::Relaxed)
     }
 
+    /// Truncates the uncommitted entries if the log has a different entry at the index of `snapshot`, the last entry of an
+    /// installed Raft snapshot. openraft does the same during an installation, but refuses to start if a crash
+    /// prevented that.
+    ///
+    /// No committed entry is lost: the snapshot covers those up to its index, and an entry that follows a conflicting one
+    /// can never be committed. A conflict with a committed entry is corruption, so the log is then left unchanged.
+    pub(super) async fn truncate_conflict(&self, snapshot: LogId) -> io::Result<()> {
+        let index = snapshot.index;
+        let places = self.with_log(move |log| log.places(index..index + 1)).await?;
+        let has_conflict = places
+            .iter()
+            .any(|(_, place)| read_entry(place).log_id != snapshot);
+        let first_uncommitted = self.load_committed().next_index();
+        if has_conflict && first_uncommitted <= index {
+            tracing::warn!(
+                index,
+                "truncating Raft entries that conflict with the catalog snapshot"
+            );
+            self.submit(Op::Truncate(first_uncommitted)).await?;
+        }
+        Ok(())
+    }
+
     /// Queues an operation for the writer thread and waits until it is complete.
     async fn submit(&self, op: Op) -> io::Result<()> {
         let (done, wait) = oneshot::channel();

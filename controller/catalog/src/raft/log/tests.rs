@@ -315,3 +315,29 @@ fn a_batch_is_split_at_the_limit_of_a_frame() {
     assert_eq!(count(&[half, half + 1]), 1);
     assert_eq!(count(&[frame::FRAME_BODY_MAX, 1]), 1);
 }
+
+#[tokio::test]
+async fn only_uncommitted_entries_yield_to_a_conflicting_snapshot() {
+    use crate::raft::storage::LogStore;
+    use openraft::storage::RaftLogStorage as _;
+
+    let dir = tempfile::tempdir().unwrap();
+    let entries: Vec<Entry> = (0..6).map(|index| entry(1, index)).collect();
+    Log::open(&dir.path().join("log"))
+        .unwrap()
+        .append(&encoded(&entries))
+        .unwrap();
+    let mut store = LogStore::open(dir.path()).unwrap();
+    store.save_committed(Some(log_id(1, 2))).await.unwrap();
+    // The snapshot matches the log, lies beyond it, contradicts a committed entry, or contradicts an uncommitted one.
+    for (snapshot, last_index) in [
+        (log_id(1, 4), 5),
+        (log_id(2, 9), 5),
+        (log_id(2, 2), 5),
+        (log_id(2, 4), 2),
+    ] {
+        store.truncate_conflict(snapshot).await.unwrap();
+        let state = store.get_log_state().await.unwrap();
+        assert_eq!(state.last_log_id, Some(log_id(1, last_index)));
+    }
+}
