@@ -13,7 +13,7 @@ use std::{
     ffi::CString,
     io,
     os::{
-        fd::{AsFd as _, AsRawFd as _, BorrowedFd},
+        fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd},
         unix::process::CommandExt as _,
     },
     path::{Path, PathBuf},
@@ -53,7 +53,9 @@ impl Mount {
         access: Access,
     ) -> Result<Self> {
         let session = if geteuid().is_root() {
-            mount_as_root(filesystem, dir, access)
+            let (device, acl) = mount_as_root(dir, access).map_err(|error| mount_error(&error))?;
+            Session::from_fd(filesystem, device, acl, Config::default())
+                .map_err(|error| abandon(path, error))?
         } else {
             let mut config = Config::default();
             let options = &mut config.mount_options;
@@ -63,22 +65,14 @@ impl Mount {
                 options.push(MountOption::DefaultPermissions);
                 config.acl = SessionACL::All;
             }
-            Session::new(filesystem, path, &config)
+            Session::new(filesystem, path, &config).map_err(|error| mount_error(&error))?
         };
-        let session = session.map_err(|error| {
-            refusal(
-                ErrorKind::Unsupported,
-                format!("cannot mount a FUSE file system: {}", error.to_string().trim()),
-                "FUSE needs access to /dev/fuse; a container also needs CAP_SYS_ADMIN; a user other than root needs \
-                 fusermount3 (package fuse3) and write access to the directory",
-            )
-        })?;
         let thread = thread::Builder::new().name("fuse".into());
         Ok(Self {
             path: path.to_owned(),
             session: thread
                 .spawn(move || session.run())
-                .map_err(io_error("serve", path))?,
+                .map_err(|error| abandon(path, error))?,
         })
     }
 
@@ -103,12 +97,26 @@ impl Drop for Mount {
     }
 }
 
-/// Mounts through the directory's handle, because the owner of a parent directory could redirect its path.
-fn mount_as_root<F: Filesystem>(
-    filesystem: F,
-    dir: BorrowedFd<'_>,
-    access: Access,
-) -> io::Result<Session<F>> {
+fn mount_error(error: &io::Error) -> RestoreError {
+    refusal(
+        ErrorKind::Unsupported,
+        format!("cannot mount a FUSE file system: {}", error.to_string().trim()),
+        "FUSE needs access to /dev/fuse; a container also needs CAP_SYS_ADMIN; a user other than root needs \
+         fusermount3 (package fuse3) and write access to the directory",
+    )
+}
+
+/// Detaches a mount whose session could not start, and returns the error for that failure.
+fn abandon(path: &Path, cause: io::Error) -> RestoreError {
+    if let Err(error) = detach(path) {
+        tracing::warn!(%error, "cannot unmount");
+    }
+    io_error("serve", path)(cause)
+}
+
+/// Mounts through the directory's handle, because the owner of a parent directory could redirect its path. Returns the
+/// device and the access rule for the session.
+fn mount_as_root(dir: BorrowedFd<'_>, access: Access) -> io::Result<(OwnedFd, SessionACL)> {
     let device = fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let (sharing, acl) = if access.is_shared {
         (",allow_other,default_permissions", SessionACL::All)
@@ -123,7 +131,7 @@ fn mount_as_root<F: Filesystem>(
     flags.set(MountFlags::RDONLY, access.is_read_only);
     let target = format!("/proc/self/fd/{}", dir.as_raw_fd());
     rustix::mount::mount(SOURCE_NAME, target, "fuse", flags, options.as_c_str())?;
-    Session::from_fd(filesystem, device, acl, Config::default())
+    Ok((device, acl))
 }
 
 /// Removes the FUSE mount at `path`, even if it is in use.
