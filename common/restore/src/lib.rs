@@ -32,6 +32,7 @@ pub mod replay;
 pub mod report;
 pub mod restorer;
 pub mod scratch_processes;
+pub mod server_files;
 pub mod sqlite;
 pub mod target_dir;
 #[cfg(any(test, feature = "testing"))]

@@ -6,9 +6,9 @@ use crate::{
 };
 use holdfast_core::{Names, limits::LISTED_PROBLEMS_MAX};
 use holdfast_job::gap::{Cause, Gap};
-use holdfast_restore::sqlite;
+use holdfast_restore::{server_files::TABLESPACE_PREFIX, sqlite};
 use rustix::{
-    fs::{OFlags, Stat},
+    fs::{AtFlags, OFlags, Stat, statat},
     io::Errno,
     process::FlockType,
 };
@@ -18,7 +18,7 @@ use std::{
         fd::{AsFd as _, OwnedFd},
         unix::ffi::OsStrExt as _,
     },
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 /// Opens the directory of the file at `path` below the directory of `root`. Also returns the file's name.
@@ -115,6 +115,17 @@ pub(super) fn marks_running_server(dir: &OwnedFd, name: &[u8], stat: &Stat) -> b
             .is_ok_and(|file| sqlite::is_locked_against(file, FlockType::ReadLock)),
         _ => false,
     }
+}
+
+/// The tablespace or separate WAL directory that the subdirectory `name` of `dir`, which is at `path`, suggests. Its
+/// files do not show whether a server is running.
+pub(super) fn linked_server_dir(dir: &OwnedFd, path: &Path, name: &[u8]) -> Option<PathBuf> {
+    if name == b"archive_status" {
+        let is_in_data_dir = statat(dir, "../PG_VERSION", AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        return (!is_in_data_dir || path.as_os_str().is_empty()).then(|| path.to_owned());
+    }
+    let version = name.strip_prefix(TABLESPACE_PREFIX)?;
+    (version.first()?.is_ascii_digit()).then(|| path.join(OsStr::from_bytes(name)))
 }
 
 /// Whether the root at `index` is a side file of a database that is another root, and includes its content.

@@ -30,6 +30,7 @@ use crate::{
         wanted::totals,
     },
     report::ProblemList,
+    server_files::ServerFiles,
 };
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
 use holdfast_fs::open_dir;
@@ -71,6 +72,7 @@ struct Surveyor<'s> {
     /// `None` unless this process is root, because only root can change owners.
     owners: Option<&'s OwnerMap>,
     rules: Rules,
+    server_files: ServerFiles,
     result: Survey,
     problems: ProblemList,
     /// The space on each file system, by device number.
@@ -97,6 +99,10 @@ pub(super) fn survey(
         options,
         owners: rustix::process::geteuid().is_root().then_some(owners),
         rules: options.rules(),
+        server_files: match options.is_database_cluster() {
+            true => ServerFiles::default(),
+            false => ServerFiles::find(),
+        },
         result: Survey::default(),
         problems: ProblemList::default(),
         spaces: BTreeMap::new(),
@@ -199,7 +205,8 @@ impl Surveyor<'_> {
             });
         SurveyDir {
             collisions: NameCollisions::of(handle.as_fd()).map(RefCell::new),
-            is_in_use: !self.options.is_database_cluster() && lookup::has_running_server(handle.as_fd()),
+            is_in_use: stat.is_some_and(|stat| self.server_files.contains(&stat))
+                || (!self.options.is_database_cluster() && lookup::has_running_server(handle.as_fd())),
             nearest: Rc::new(handle),
             exists: true,
             device,
@@ -496,7 +503,8 @@ impl Visitor for Surveyor<'_> {
         let is_same = existing.map_or(Ok(false), |existing| {
             self.has_same_content(opener, dir, &entry, &existing)
         });
-        if dir.is_in_use && !matches!(is_same, Ok(true)) && !entry.name.ends_with(b".conf") {
+        let is_in_use = dir.is_in_use || existing.is_some_and(|stat| self.server_files.contains(&stat));
+        if is_in_use && !matches!(is_same, Ok(true)) && !entry.name.ends_with(b".conf") {
             return Err(RestoreError::Target {
                 target: shown(&dir.host_path.path_of(&entry.name)),
                 reason: "it belongs to a running database server; select other files with --path, and restore the database from its own source",

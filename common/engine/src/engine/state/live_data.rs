@@ -49,7 +49,7 @@ pub(crate) struct LiveData {
     pub copy_dir: Option<Mutex<PathBuf>>,
     /// The files that changed while they were read.
     pub changed: PathList,
-    /// The data directories of running database servers.
+    /// The data directories of running database servers, and the tablespaces and WAL directories of any server.
     pub server_dirs: PathList,
     /// Those in which a file changed while it was read.
     pub busy_server_dirs: PathList,

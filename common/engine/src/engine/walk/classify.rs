@@ -141,6 +141,16 @@ impl<'c> Classifier<'c> {
                     previous.ctime = Timestamp::default();
                 }
             }
+            if merges_databases
+                && kind.is_dir()
+                && action == EntryAction::Take
+                && let Some(dir) = live::linked_server_dir(self.dir, &self.path, name)
+            {
+                shared
+                    .live
+                    .server_dirs
+                    .add(self.directory.full_path(shared, &dir));
+            }
             if let Some(entry) = self.build_entry(name, &stat, action, previous, slots.len() as u32) {
                 slots.push(Some(entry));
             }

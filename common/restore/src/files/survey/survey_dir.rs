@@ -27,7 +27,7 @@ pub(super) struct SurveyDir {
     pub(super) path: PathLink,
     pub(super) host_path: PathLink,
     pub(super) is_fully_selected: bool,
-    /// Whether it is, or is below, the data directory of a running database server.
+    /// Whether it is, or is below, a directory with the data of a running database server.
     pub(super) is_in_use: bool,
     pub(super) collisions: Option<RefCell<NameCollisions>>,
     /// The temporary files of earlier restores, listed on first use.

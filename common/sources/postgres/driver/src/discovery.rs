@@ -17,15 +17,12 @@ use holdfast_engine::{
     },
 };
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
+use holdfast_restore::server_files::linked_dirs;
 use std::{
-    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 use tokio_postgres::config::Host as PostgresHost;
-
-/// Maximum number of tablespaces of one server that are recognised.
-const TABLESPACES_MAX: usize = 256;
 
 /// Adds an item for each PostgreSQL server.
 pub(crate) fn add(host: &Host, servers: &[PostgresServer], report: &mut DiscoveryReport) {
@@ -141,22 +138,7 @@ fn postgres_server(host: &str, port: u16, servers: &[PostgresServer]) -> Option<
 
 /// The data directory, the WAL directory and the tablespaces of a server.
 pub(crate) fn directories(data_dir: PathBuf) -> Vec<PathBuf> {
-    let links = data_dir
-        .join("pg_tblspc")
-        .read_dir()
-        .into_iter()
-        .flatten()
-        .flatten();
-    // A tablespace's location can hold other files beside the server's subdirectory.
-    let entries = links
-        .take(TABLESPACES_MAX)
-        .filter_map(|link| link.path().read_dir().ok());
-    let tablespaces = entries
-        .flat_map(|entries| entries.flatten().take(TABLESPACES_MAX))
-        .filter(|entry| entry.file_name().as_bytes().starts_with(b"PG_"));
-    resolved(
-        tablespaces
-            .map(|entry| entry.path())
-            .chain([data_dir.join("pg_wal"), data_dir]),
-    )
+    let mut dirs = linked_dirs(&data_dir);
+    dirs.extend(resolved([data_dir]));
+    dirs
 }

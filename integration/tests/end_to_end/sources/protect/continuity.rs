@@ -4,7 +4,7 @@ use super::{Host, postgres::selector};
 use holdfast_integration::harness::{
     Output, Server,
     exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
-    restored_root, stdout_of,
+    redis, restored_root, stdout_of,
 };
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -191,4 +191,64 @@ fn files_are_not_restored_over_a_running_server() {
     server.stop();
     server.start();
     assert_eq!(server.number("SELECT count(*) FROM t"), 1);
+}
+
+/// Restores the source `db1/files` over its root.
+fn restore_in_place(host: &Host, root: &Path) -> Output {
+    let root = root.display();
+    host.ctl(&format!(
+        "restore db1/files --in-place --yes --to {root} --strip-prefix {root}"
+    ))
+}
+
+#[test]
+fn a_tablespace_and_a_wal_directory_belong_to_their_running_server() {
+    for (part, item) in [("space", "space/PG_"), ("wal", "wal")] {
+        let host = Host::join("");
+        let base = host.base.path();
+        let (space, wal, root) = (base.join("space"), base.join("wal"), base.join(part));
+        let mut server = Server::init_small(base, "main");
+        let mut command = std::process::Command::new("mv");
+        command.arg(server.data().join("pg_wal")).arg(&wal);
+        let _ = Output::of(command).ok();
+        symlink(&wal, server.data().join("pg_wal")).unwrap();
+        Server::make_dir(&space);
+        server.start();
+        server.execute(&format!("CREATE TABLESPACE space LOCATION '{}'", space.display()));
+        server.execute("CREATE TABLE t TABLESPACE space AS SELECT 1 AS i; CHECKPOINT");
+
+        let _ = host.protect(&format!("files {} --no-restore", root.display()));
+        let backup = host.cluster.backup("db1/files").expect_code(FINDINGS);
+        let report = backup.text() + &backup.stderr;
+        assert!(
+            report.contains(item) && report.contains("server that is running in"),
+            "{report}"
+        );
+
+        server.execute("INSERT INTO t VALUES (2); CHECKPOINT");
+        let refused = restore_in_place(&host, &root).expect_code(CONFLICT);
+        assert!(refused.stderr.contains("running database server"), "{refused:?}");
+
+        let _ = host.protect(&selector(&server)).ok();
+        let _ = host.cluster.backup("db1/files").ok();
+    }
+}
+
+#[test]
+fn an_append_only_file_is_not_restored_under_its_running_server() {
+    let host = Host::join("");
+    let dir = host.path("cache");
+    let server = redis::Server::start(&dir, "--appendonly yes --appendfsync always");
+    fs::write(dir.join("notes"), "old").unwrap();
+    let _ = host.protect("files cache").ok();
+    fs::write(dir.join("notes"), "newer").unwrap();
+    let notes = dir.join("notes");
+    let (root, path) = (dir.display(), notes.display());
+    let line = format!("restore db1/files --in-place --yes --to {root} --strip-prefix {root} --path {path}");
+    let _ = host.ctl(&line).ok();
+    assert_eq!(fs::read(&notes).unwrap(), b"old");
+
+    server.run("SET key value");
+    let refused = restore_in_place(&host, &dir).expect_code(CONFLICT);
+    assert!(refused.stderr.contains("running database server"), "{refused:?}");
 }

@@ -9,7 +9,9 @@ use holdfast_engine::{
     sources::{hooks::section_of, writer::SnapshotWriter},
 };
 use holdfast_job::gap::{Cause, Gap};
+use holdfast_restore::server_files::linked_dirs;
 use std::{
+    collections::BTreeMap,
     ffi::OsString,
     os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
@@ -34,7 +36,7 @@ pub(super) async fn redirected(
     }
 }
 
-/// Adds a gap for each data directory that was read while its server was running, unless that server has its own source.
+/// Adds a gap for each directory that was read while its server was running, unless that server has its own source.
 /// A pre-hook is assumed to have made the files consistent, if none changed while it was read.
 pub(super) async fn add_server_gaps(writer: &SnapshotWriter<'_>, outcome: &mut Outcome) -> Result<()> {
     let context = writer.context;
@@ -48,16 +50,38 @@ pub(super) async fn add_server_gaps(writer: &SnapshotWriter<'_>, outcome: &mut O
         return Ok(());
     }
     let host = context.host_sources().await?;
+    let setups = context.setups;
     let gaps = blocking(move || {
         let protected = host.protected_servers();
-        let is_protected = |dir: &Path| dir.canonicalize().is_ok_and(|real| protected.contains(&real));
-        let unprotected = dirs.iter().filter(|dir| !is_protected(dir));
-        Ok(Vec::from_iter(
-            unprotected.filter_map(|dir| server_gap(dir, busy.contains(dir))),
-        ))
+        let mut data_dir_of = BTreeMap::new();
+        for data_dir in setups.iter().flat_map(|(_, driver)| driver.live_directories()) {
+            for linked in linked_dirs(&data_dir) {
+                data_dir_of.insert(linked, data_dir.clone());
+            }
+        }
+        let gap_of = |dir: &PathBuf| {
+            let real = dir.canonicalize().unwrap_or_else(|_| dir.clone());
+            match data_dir_of.get(&real) {
+                Some(data_dir) => (!protected.contains(data_dir)).then(|| linked_gap(dir, data_dir)),
+                None if protected.contains(&real) => None,
+                None => server_gap(dir, busy.contains(dir)),
+            }
+        };
+        Ok(Vec::from_iter(dirs.iter().filter_map(gap_of)))
     });
     outcome.gaps.extend(gaps.await?);
     Ok(())
+}
+
+/// The gap of a tablespace or a separate WAL directory.
+fn linked_gap(dir: &Path, data_dir: &Path) -> Gap {
+    let dir = dir.to_string_lossy();
+    let text = format!(
+        "{dir} belongs to the PostgreSQL server that is running in {}, so its copy may be unusable; use \
+         `holdfast-agent protect postgres`, exclude it, or read from a file system snapshot",
+        data_dir.display()
+    );
+    Gap::new(Cause::RunningServer, dir, text)
 }
 
 fn server_gap(dir: &Path, is_busy: bool) -> Option<Gap> {
