@@ -21,6 +21,8 @@ const PAUSE_MAX: u64 = 64;
 const FAILURES_MAX: u32 = 10;
 /// The vouches between two copies of tables with skipped changes: about an hour.
 const STALE_PAUSE: u64 = 360;
+/// The vouches for which a table with skipped changes may wait for its running copy: about a minute.
+const STALE_PATIENCE: u64 = 6;
 /// A table without a key waits for the next dump, unless it is smaller than this or than this fraction of the database.
 const SMALL_BYTES: u64 = 1 << 20;
 const SMALL_FRACTION: u64 = 50;
@@ -53,6 +55,18 @@ struct Stale {
     reason: SkipReason,
     /// The commit of the last skipped change.
     lsn: u64,
+    /// The number of vouches before the first skipped change.
+    #[serde(skip)]
+    since: u64,
+}
+
+impl Stale {
+    fn describe(&self) -> String {
+        format!(
+            "recent changes to one table are not recoverable until it is dumped again: {}",
+            self.reason.describe(&self.table)
+        )
+    }
 }
 
 /// What the stream lacks. It is saved with the schema.
@@ -96,14 +110,20 @@ impl Backlog {
         }
     }
 
-    /// Describes each table whose recent changes cannot be restored.
+    /// Describes each table whose recent changes cannot be restored, and that no copy is about to make current.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        self.stale
+            .values()
+            .filter(|stale| self.is_lasting(stale))
+            .map(Stale::describe)
+    }
+
+    /// Describes the other tables whose recent changes cannot be restored.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.stale.values().map(|Stale { table, reason, .. }| {
-            format!(
-                "recent changes to one table are not recoverable until it is dumped again: {}",
-                reason.describe(table)
-            )
-        })
+        self.stale
+            .values()
+            .filter(|stale| !self.is_lasting(stale))
+            .map(Stale::describe)
     }
 
     /// Takes note of a base that contains every commit up to `lsn`.
@@ -132,8 +152,20 @@ impl Backlog {
         let earlier = self.stale.get(&table.key).map(|stale| stale.reason);
         // The other reasons always lead to a copy.
         let reason = earlier.filter(|_| reason == SkipReason::NoKey).unwrap_or(reason);
+        let since = self
+            .stale
+            .get(&table.key)
+            .map_or(self.vouches, |stale| stale.since);
         let table = table.clone();
-        self.stale.insert(table.key.clone(), Stale { table, reason, lsn });
+        self.stale.insert(
+            table.key.clone(),
+            Stale {
+                table,
+                reason,
+                lsn,
+                since,
+            },
+        );
     }
 
     /// Takes note of a change between the times `from` and `to`.
@@ -263,6 +295,13 @@ impl Backlog {
         }
         self.stale
             .retain(|_, stale| !copy.tables.contains(&stale.table) || stale.lsn > copy.id);
+    }
+
+    /// Whether the table's copy did not start at the next vouch, has not helped, or takes too long.
+    fn is_lasting(&self, stale: &Stale) -> bool {
+        let waited = self.vouches.saturating_sub(stale.since);
+        let is_being_copied = self.running.iter().any(|copy| copy.tables.contains(&stale.table));
+        waited > if is_being_copied { STALE_PATIENCE } else { 0 }
     }
 
     fn needs_definitions(&self) -> bool {

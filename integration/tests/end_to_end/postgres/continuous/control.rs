@@ -45,6 +45,27 @@ fn dumped_orders(dir: &Path) -> String {
 }
 
 #[test]
+fn a_table_that_stays_outdated_puts_its_source_at_risk() {
+    let protected = Protected::start(
+        "CREATE TABLE visits AS SELECT i, md5(i::text) AS page FROM generate_series(1, 80000) i; ANALYZE visits",
+    );
+    wait_for_state(&protected, &["protected", "manual"]);
+    protected.db.sql("UPDATE visits SET page = 'changed' WHERE i = 1");
+    wait_for_state(&protected, &["at-risk"]);
+    let status = protected.cluster.ctl(["status", "--check"]);
+    assert!(
+        status.code != 0 && status.text().contains("public.visits"),
+        "{status:?}"
+    );
+
+    let _ = protected.cluster.backup(SOURCE).ok();
+    wait_for_state(&protected, &["protected", "manual"]);
+    let _ = protected
+        .restore_as("copy", &["--at", &protected.wait_protected()])
+        .ok();
+}
+
+#[test]
 fn status_and_the_journal_report_only_times_that_can_be_restored() {
     let mut protected = Protected::start(SCHEMA);
     let stream = wait_for_state(&protected, &["protected", "manual"]);

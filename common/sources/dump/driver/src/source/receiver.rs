@@ -237,8 +237,8 @@ impl Receiver<'_> {
                 cause.unwrap_or_default()
             )
         });
-        self.bases
-            .set_findings(Vec::from_iter(problem), backlog.warnings().collect());
+        let problems = problem.into_iter().chain(backlog.problems()).collect();
+        self.bases.set_findings(problems, backlog.warnings().collect());
         Ok(())
     }
 

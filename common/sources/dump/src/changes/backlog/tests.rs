@@ -88,9 +88,29 @@ fn only_a_small_table_without_a_key_is_copied_and_at_most_once_in_a_pause() {
         copies,
         [1, STALE_PAUSE + 1].map(|vouch| (vouch, vec![name("small")]))
     );
-    assert!(backlog.gaps().is_empty() && backlog.warnings().count() == 1);
+    assert!(backlog.gaps().is_empty() && backlog.problems().count() == 1);
     backlog.note_base(u64::MAX);
-    assert_eq!(backlog.warnings().count(), 0);
+    assert_eq!(backlog.problems().count(), 0);
+}
+
+#[test]
+fn an_outdated_table_is_a_problem_unless_its_copy_has_just_started() {
+    let (mut backlog, schema) = (Backlog::default(), Schema::default());
+    backlog.note_skip(&name("a"), SkipReason::TooLarge, 1);
+    assert_eq!(backlog.problems().count(), 0);
+    let orders = backlog.start_copies(&schema, 2);
+    for vouch in 1..=STALE_PATIENCE {
+        assert_eq!(backlog.problems().count(), 0);
+        backlog.start_copies(&schema, 2 + vouch * 2);
+    }
+    assert_eq!(backlog.problems().count(), 1);
+    finish(&mut backlog, &orders, 0);
+    assert_eq!(backlog.problems().count(), 0);
+
+    // The next copy waits for the pause.
+    backlog.note_skip(&name("a"), SkipReason::TooLarge, 99);
+    assert!(backlog.start_copies(&schema, 100).is_empty());
+    assert_eq!(backlog.problems().count(), 1);
 }
 
 #[test]
