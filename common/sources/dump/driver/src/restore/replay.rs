@@ -240,7 +240,11 @@ impl Replay {
         tables.extend(applied.iter().flat_map(|applied| applied.missing.clone()));
         (!tables.is_empty()).then(|| {
             let names = list_first(&Vec::from_iter(tables), LISTED_MAX);
-            format!("the rows of these tables are older than the others: {names}; --accept-loss accepts that")
+            let outcome = match applied.is_some() {
+                true => "the restore has finished, but these tables have",
+                false => "after a restore, these tables would have",
+            };
+            format!("{outcome} older rows than the others: {names}; with --accept-loss, that is not an error")
         })
     }
 
