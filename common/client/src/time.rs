@@ -62,11 +62,12 @@ fn parse_at(text: &str, now: &ZonedDateTime, zoneless: Zoneless) -> Result<Optio
             let civil = DateTime::strptime("%Y %b %d %T", format!("{year} {month} {day} {time}")).ok();
             return civil.map(|civil| in_zone(text, civil, zone, now)).transpose();
         }
-        // The same in the locale en_US.
+        // The same in the locale en_US, which has two forms.
+        (&[_, month, day, time, half, zone, year], None) if month.starts_with(char::is_alphabetic) => {
+            return twelve_hours(text, [year, month, day, time, half], zone, now);
+        }
         (&[_, day, month, year, time, half, zone], None) => {
-            let typed = format!("{year} {month} {day} {time} {half}");
-            let civil = DateTime::strptime("%Y %b %d %I:%M:%S %p", typed).ok();
-            return civil.map(|civil| in_zone(text, civil, zone, now)).transpose();
+            return twelve_hours(text, [year, month, day, time, half], zone, now);
         }
         // A weekday, as systemd prints it.
         ([weekday, _, ..], None) if weekday.chars().all(char::is_alphabetic) => drop(words.remove(0)),
@@ -79,7 +80,9 @@ fn parse_at(text: &str, now: &ZonedDateTime, zoneless: Zoneless) -> Result<Optio
     }
 
     let bracketed = joined.strip_suffix(']').and_then(|rest| rest.split_once('['));
-    let named = (joined.rsplit_once(' ')).filter(|(_, zone)| zone.starts_with(char::is_alphabetic));
+    let is_zone =
+        |word: &str| word.starts_with(char::is_alphabetic) && !matches!(&*word.to_lowercase(), "am" | "pm");
+    let named = (joined.rsplit_once(' ')).filter(|(_, word)| is_zone(word));
     let (civil, zone) = match bracketed.or(named) {
         Some((civil, zone)) => (civil.trim_end(), Some(zone)),
         None => (&*joined, None),
@@ -112,9 +115,21 @@ fn parse_at(text: &str, now: &ZonedDateTime, zoneless: Zoneless) -> Result<Optio
     }
 }
 
+/// Resolves a year, a month's name, a day, a time and AM or PM.
+fn twelve_hours(text: &str, words: [&str; 5], zone: &str, now: &ZonedDateTime) -> Result<Option<Timestamp>> {
+    let civil = DateTime::strptime("%Y %b %d %I:%M:%S %p", words.join(" ")).ok();
+    civil.map(|civil| in_zone(text, civil, zone, now)).transpose()
+}
+
 fn time_of_day(text: &str) -> Option<Time> {
     let text = text.strip_prefix("at ").unwrap_or(text);
-    text.parse().or_else(|_| Time::strptime("%H:%M", text)).ok()
+    let formats = ["%H:%M", "%I %p", "%I:%M %p", "%I:%M:%S %p"];
+    let by_format = || {
+        formats
+            .into_iter()
+            .find_map(|format| Time::strptime(format, text).ok())
+    };
+    text.parse().ok().or_else(by_format)
 }
 
 /// Resolves a local time in the zone with this name or abbreviation.
@@ -211,6 +226,10 @@ mod tests {
             ("Yesterday at 9:05", "2027-01-05T08:05:00Z"),
             ("yesterday 14:00 UTC", "2027-01-04T14:00:00Z"),
             ("yesterday 14:00 +05:30", "2027-01-05T08:30:00Z"),
+            ("yesterday 2pm", "2027-01-05T13:00:00Z"),
+            ("yesterday 2:30 pm", "2027-01-05T13:30:00Z"),
+            ("yesterday at 12 AM", "2027-01-04T23:00:00Z"),
+            ("yesterday 2 pm UTC", "2027-01-04T14:00:00Z"),
             ("today 00:10", "2027-01-05T23:10:00Z"),
             ("2027-01-04 10:00:00.123 CET", "2027-01-04T09:00:00.123Z"),
             ("2026-10-25 02:30 CEST", "2026-10-25T00:30:00Z"),
@@ -220,6 +239,7 @@ mod tests {
             ("2027-01-04T10:00[Asia/Tokyo]", "2027-01-04T01:00:00Z"),
             ("Mon 2027-01-04 10:00:00 UTC", "2027-01-04T10:00:00Z"),
             ("Mon 04 Jan 2027 02:00:00 PM CET", "2027-01-04T13:00:00Z"),
+            ("Fri Jan  8 01:00:00 PM UTC 2027", "2027-01-08T13:00:00Z"),
             ("Mon Jan  4 10:00:00 CET 2027", "2027-01-04T09:00:00Z"),
         ] {
             assert_eq!(parsed(text).unwrap().as_deref(), Some(expected), "{text}");
