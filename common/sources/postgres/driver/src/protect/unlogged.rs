@@ -45,7 +45,7 @@ pub(super) async fn decide(
     }
     if !record.omits_unlogged {
         plan.note(format!(
-            "{fact} The source is at risk until you run ALTER TABLE … SET LOGGED, or repeat this command with --omit-unlogged."
+            "{fact} The source is at risk until you run ALTER TABLE or ALTER SEQUENCE … SET LOGGED, or repeat this command with --omit-unlogged."
         ));
     }
     Ok(!record.omits_unlogged)

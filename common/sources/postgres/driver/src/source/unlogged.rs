@@ -19,8 +19,8 @@ pub const TABLES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class
 pub const LISTED_MAX: usize = 5;
 /// Timeout for all databases together.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const REMEDY: &str = "run ALTER TABLE … SET LOGGED, or accept that with `holdfast-agent protect postgres \
-    --omit-unlogged` or `omit_unlogged = true` in agent.toml";
+const REMEDY: &str = "run ALTER TABLE or ALTER SEQUENCE … SET LOGGED, or accept that with \
+    `holdfast-agent protect postgres --omit-unlogged` or `omit_unlogged = true` in agent.toml";
 
 /// Returns the gaps of the databases with these OIDs, whose files include unlogged relations. Only a query that succeeds
 /// can show that all of them belong to extensions.
