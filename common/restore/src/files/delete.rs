@@ -8,13 +8,14 @@
 mod exclusions;
 mod inspect;
 pub(super) mod on_removal;
+mod open_dirs;
 
 pub use inspect::is_mount;
 
 use super::{
     OnRemoval,
     leftovers::is_temporary,
-    listing::{DirEntry, Lister, Listing},
+    listing::{DirEntry, Lister},
     lookup::{self, is_holdfast_dir},
     metadata::{
         attributes::Attributes,
@@ -37,11 +38,12 @@ use crate::{
     report::ProblemList,
 };
 use exclusions::Exclusions;
-use holdfast_core::{ChunkId, ErrorKind, limits::DIR_DEPTH_MAX};
+use holdfast_core::{ErrorKind, limits::DIR_DEPTH_MAX};
 use holdfast_fs::{open_dir, open_dir_of_same_mount};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::is_foreign;
 use inspect::{is_empty_dir, is_side_file, is_socket};
+use open_dirs::{CommonDir, DirInRemoval, QueuedDir, Removal};
 use rustix::{
     fs::{self, AtFlags, FileType},
     io::Errno,
@@ -113,55 +115,6 @@ struct Cleaner<'c> {
     exclusions: Exclusions,
     excludes: &'c [String],
     lister: Lister,
-}
-
-/// A directory that exists in both the snapshot and the target, while it is being compared.
-struct CommonDir {
-    handle: OwnedFd,
-    path: PathLink,
-    node: ChunkId,
-    /// The paths below it that are selected for the restore.
-    wanted: Wanted,
-    /// Its inode flags in the snapshot.
-    flags: u32,
-    /// Its names in the snapshot, for a target that treats different spellings as equal. `None` until first use, and
-    /// `Some(None)` if the target distinguishes all names.
-    collisions: Option<Option<NameCollisions>>,
-    depth: usize,
-    listing: Listing,
-    /// Common subdirectories that remain to be entered, in reverse order.
-    subdirs: Vec<QueuedDir>,
-    is_scanned: bool,
-}
-
-/// A subdirectory that exists in both the snapshot and the target, and remains to be entered.
-struct QueuedDir {
-    name: Vec<u8>,
-    node: ChunkId,
-    /// Whether the snapshot has no files in it.
-    is_empty: bool,
-    flags: u32,
-    wanted: Wanted,
-}
-
-/// A directory that is being emptied.
-struct DirInRemoval {
-    handle: OwnedFd,
-    listing: Listing,
-    name: Vec<u8>,
-    path: PathLink,
-    /// Whether an entry in it is kept.
-    has_kept_entry: bool,
-    /// Protection that was lifted to empty the directory, and is put back afterwards.
-    unlocked: Unlocked,
-}
-
-/// The outcome of trying to delete an entry.
-enum Removal {
-    Removed,
-    Kept,
-    /// The entry is a directory, which must be emptied first.
-    Entered(DirInRemoval),
 }
 
 impl<'c> Cleaner<'c> {
