@@ -36,6 +36,7 @@ use crate::{
         wanted::Wanted,
     },
     report::ProblemList,
+    server_files::ServerFiles,
 };
 use exclusions::Exclusions;
 use holdfast_core::{ErrorKind, limits::DIR_DEPTH_MAX};
@@ -115,6 +116,8 @@ struct Cleaner<'c> {
     exclusions: Exclusions,
     excludes: &'c [String],
     lister: Lister,
+    /// `None` if a database cluster is being restored.
+    server_files: Option<ServerFiles>,
 }
 
 impl<'c> Cleaner<'c> {
@@ -125,6 +128,7 @@ impl<'c> Cleaner<'c> {
         target: Option<&'c Target>,
     ) -> Self {
         Self {
+            server_files: (!options.is_database_cluster()).then(ServerFiles::find),
             opener,
             problems,
             on_removal: &options.on_removal,
@@ -234,6 +238,9 @@ impl<'c> Cleaner<'c> {
         }
         if is_holdfast_dir(handle.as_fd(), b".") {
             self.excluded_kept += 1;
+            return;
+        }
+        if wanted.is_whole() && self.keeps_for_server(handle.as_fd(), b".", &path) {
             return;
         }
         match self.lister.list(handle.as_fd()) {
@@ -476,6 +483,9 @@ impl<'c> Cleaner<'c> {
             self.excluded_kept += 1;
             return Removal::Kept;
         }
+        if self.keeps_for_server(dir, &name, &path) {
+            return Removal::Kept;
+        }
         if !is_dir {
             if let Some(error) = self
                 .target
@@ -515,6 +525,20 @@ impl<'c> Cleaner<'c> {
                 Removal::Kept
             }
         }
+    }
+
+    /// Reports a problem and returns `true` if the entry holds the data of a running database server.
+    fn keeps_for_server(&self, dir: BorrowedFd<'_>, name: &[u8], path: &PathLink) -> bool {
+        let is_kept =
+            (self.server_files.as_ref()).is_some_and(|files| inspect::has_server_data(files, dir, name));
+        if is_kept {
+            let error = RestoreError::Target {
+                target: shown(&path.path()),
+                reason: "it belongs to a running database server, so nothing in it was deleted; select other files with --path",
+            };
+            self.problems.add(path.path(), &error);
+        }
+        is_kept
     }
 
     /// Deletes one entry. Returns whether it is gone or, in a preview, would be.

@@ -4,13 +4,14 @@ use crate::{
     BlobOpener, RestoreError,
     files::{lookup, side_files::may_be_database, target::Target},
     read::tree::child,
+    server_files::ServerFiles,
     shown,
     sqlite::{self, Usage},
 };
 use holdfast_core::{ChunkId, PathLink};
 use holdfast_fs::open_dir_of_same_mount;
 use rustix::fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags};
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd as _, BorrowedFd};
 
 /// Whether a file system is mounted at this name. The preview and the actual deletion must both detect this.
 pub fn is_mount(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
@@ -57,6 +58,16 @@ pub(super) fn in_use(
         target: shown(&path.path()),
         reason: "it belongs to a SQLite database that is in use, and was not deleted; stop its application",
     })
+}
+
+/// Whether the entry is a directory or file in which a running database server stores its data.
+pub(super) fn has_server_data(files: &ServerFiles, dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let is_data_dir = || match name {
+        b"." => lookup::has_running_server(dir),
+        _ => open_dir_of_same_mount(dir, name).is_ok_and(|subdir| lookup::has_running_server(subdir.as_fd())),
+    };
+    lookup::stat(dir, name)
+        .is_some_and(|stat| files.contains(&stat) || (lookup::kind(&stat).is_dir() && is_data_dir()))
 }
 
 pub(super) fn is_socket(dir: BorrowedFd<'_>, name: &[u8]) -> bool {

@@ -252,3 +252,29 @@ fn an_append_only_file_is_not_restored_under_its_running_server() {
     let refused = restore_in_place(&host, &dir).expect_code(CONFLICT);
     assert!(refused.stderr.contains("running database server"), "{refused:?}");
 }
+
+#[test]
+fn a_tablespace_that_is_newer_than_the_backup_is_not_deleted() {
+    let host = Host::join("");
+    let srv = host.base.path().join("srv");
+    Server::make_dir(&srv);
+    fs::write(srv.join("file"), "content").unwrap();
+    let root = srv.display();
+    let _ = host.protect(&format!("files {root}")).ok();
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.start();
+    Server::make_dir(&srv.join("space"));
+    server.execute(&format!("CREATE TABLESPACE space LOCATION '{root}/space'"));
+    server.execute("CREATE TABLE t TABLESPACE space AS SELECT 1 AS i");
+    let refused = host.ctl(&format!(
+        "restore db1/files --in-place --delete --yes --to {root} --strip-prefix {root}"
+    ));
+    let report = refused.text() + &refused.stderr;
+    assert!(
+        refused.code != 0 && report.contains("running database server"),
+        "{refused:?}"
+    );
+    server.stop();
+    server.start();
+    assert_eq!(server.number("SELECT count(*) FROM t"), 1);
+}
