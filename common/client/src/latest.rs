@@ -13,7 +13,7 @@ use crate::{
     rows::SnapshotRow,
 };
 use holdfast_core::{
-    Result, SnapshotId, SourceRef,
+    Fault, Result, SnapshotId, SourceRef,
     fault::{conflict, not_found},
 };
 use holdfast_restore::latest::{
@@ -121,9 +121,7 @@ pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow], s
         newer_rows.filter(|row| matches_address(row, at) && has_newer_data(row) && !is_empty(row));
     match skipped.find_map(|row| Some((row, describe_avoided_flaw(row)?))) {
         None => Ok(()),
-        Some((newer, flaw_text)) => Err(conflict(format!(
-            "{flaw_text}, and this restore would overwrite data with an older snapshot; nothing was restored"
-        ))
+        Some((newer, flaw_text)) => Err(rollback_refusal(&flaw_text)
         .with_hint(format!(
             "name the snapshot: {0}@{chosen} for the older one, or {0}@{1} for the newer one{2}",
             newer.source,
@@ -135,6 +133,13 @@ pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow], s
             }
         ))),
     }
+}
+
+/// The error for a restore that would overwrite newer data. `reason` explains why the newer snapshot is not used.
+pub fn rollback_refusal(reason: &str) -> Fault {
+    conflict(format!(
+        "{reason}, and this restore would overwrite data with an older snapshot; nothing was restored"
+    ))
 }
 
 /// Whether a snapshot can be the base from which a journal is replayed.
@@ -383,7 +388,7 @@ mod tests {
         all[1].state = "deleted".into();
         let choose = |at, wanted, all: &[SnapshotRow]| {
             let Choice { snapshot, note } = choose(&source, at, wanted, all)?;
-            Ok::<_, holdfast_core::Fault>((snapshot.sequence, note.unwrap_or_default()))
+            Ok::<_, Fault>((snapshot.sequence, note.unwrap_or_default()))
         };
         let (sequence, note) = choose(At::Latest, LatestRule::Files, &all).unwrap();
         assert!(sequence == 4 && note.contains("partial"), "{sequence} {note}");

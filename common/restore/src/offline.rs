@@ -11,6 +11,7 @@ mod exported;
 mod gaps;
 mod increments;
 mod inventory;
+mod lost;
 mod refused;
 mod search;
 mod streams;
@@ -19,6 +20,7 @@ mod takeover;
 pub use crate::error::cause::Cause;
 pub use export::{Export, ExportedKeys, VerifiedExport};
 pub use gaps::Gaps;
+pub use lost::LostSnapshot;
 pub use refused::Refused;
 
 use crate::{

@@ -15,7 +15,7 @@ use holdfast_client::restore::{
     FileOptions, LocalRestore, OlderVersion, older_versions_in_store, partial_warning, replay_for,
 };
 use holdfast_core::{
-    Fault, HasKind as _, Result, SnapshotId, SourceRef, StoreId, VaultId,
+    ErrorKind, Fault, HasKind as _, Result, SnapshotId, SourceRef, StoreId, VaultId,
     fault::{invalid, unsupported},
     message,
 };
@@ -126,16 +126,32 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
         true => older_versions_in_store(&repository, &snapshot, &scope).await,
         false => Vec::new(),
     };
+    let is_replay = is_replay(&args)?;
+    if restore::by_kind::Request::from(&args).overwrites() {
+        chosen.refuse_rollback(is_replay)?;
+    }
+    let verdict = chosen.verdict(is_replay);
     let mut restore = FromStore {
         args,
         repository,
         snapshot,
         chosen,
     };
-    restore::older::run(&mut restore, &scope, &versions).await
+    let outcome = restore::older::run(&mut restore, &scope, &versions).await;
+    if let (Err(shortfall), Err(doubt)) = (&outcome, &verdict)
+        && shortfall.kind == ErrorKind::Partial
+    {
+        crate::report::fault(doubt);
+    }
+    outcome.and(verdict)
 }
 
-/// Opens the chosen snapshot and its journal, and warns about what the store lacks.
+/// Whether a journal supplies the changes after the snapshot.
+fn is_replay(args: &RecoverArgs) -> Result<bool> {
+    Ok(args.target.has_target()? && !args.target.immediate)
+}
+
+/// Opens the chosen snapshot and its journal, and warns about known damage.
 async fn open_chosen(
     repository: &mut OfflineRepository,
     chosen: &Chosen,
@@ -157,7 +173,6 @@ async fn open_chosen(
         );
     }
     let snapshot = opened.map_err(|error| findings::add_cause_hint(repository, id, Fault::from(error)))?;
-    findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
     if let Some(warning) = repository.damage_warning(id) {
         message!("warning: {warning}");
     }
@@ -207,11 +222,7 @@ async fn restore_snapshot(
     if !chosen.is_named {
         gaps.refuse_damage()?;
     }
-    let is_replay = target.is_some();
-    let shortfall = gaps
-        .verdict()
-        .and_then(|()| chosen.verdict(is_replay, &losses))
-        .err();
+    let shortfall = gaps.verdict().and_then(|()| chosen.check_losses(&losses)).err();
     let replay = stream_replay(args, repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
@@ -504,7 +515,6 @@ fn location(text: &str) -> Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::ErrorKind;
 
     #[test]
     fn locations_are_directories_or_file_urls() {

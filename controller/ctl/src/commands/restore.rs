@@ -20,7 +20,7 @@ pub(crate) use postgres::{start as start_server, start_and_wait};
 
 use crate::{
     address::{Address, At, parse_at},
-    cli::{ExistingPolicy, RestoreArgs},
+    cli::RestoreArgs,
     cluster::Cluster,
     commands::instant,
     output::Format,
@@ -198,9 +198,8 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
     let chosen = select(cluster, &mut request).await?;
     // Refuse to overwrite data with an older snapshot that was chosen only because the newest one looks suspicious. WAL
     // replay reaches the same state from any snapshot, so it needs no such check.
-    let replaces = args.server.replace || args.kubernetes.existing == Some(ExistingPolicy::Replace);
     let id = chosen.snapshot.root().clear.snapshot;
-    if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || replaces) {
+    if chosen.recover_to.is_none() && by_kind::Request::from(&*args).overwrites() {
         refuse_rollback_within(cluster, &request.address, id, &request.scope).await?;
     }
     let shortfall = assess(cluster, &request, id, chosen.recover_to.is_some(), args).await?;

@@ -3,7 +3,7 @@
 //! A *refused* object is in the store but cannot be used. *Gaps* are backups, or parts of them, that the store lacks.
 
 use crate::output::{count_of, short_time};
-use holdfast_core::{Fault, Result, SnapshotId, SourceRef, fault::findings, message};
+use holdfast_core::{Fault, Result, SnapshotId, fault::findings, message};
 use holdfast_restore::{Cause, Gaps, OfflineRepository, Refused, Snapshot};
 use holdfast_store::ObjectName;
 use std::collections::BTreeMap;
@@ -33,31 +33,20 @@ pub(super) fn warn_opened(repository: &OfflineRepository) {
     }
 }
 
-/// Warns about missing snapshots and WAL, for the source `only` or for all sources.
-pub(super) fn warn_gaps(gaps: &Gaps, only: Option<&SourceRef>) {
-    let is_selected = |source: &SourceRef| only.is_none_or(|only| only == source);
-    warn(
-        gaps.missing
-            .iter()
-            .filter(|(source, ..)| is_selected(source))
-            .map(|(source, id, at)| {
-                format!(
-                    "snapshot {id} of {source}, finished {}, is missing from this store",
-                    short_time(*at)
-                )
-            }),
-    );
-    warn(
-        gaps.pages
-            .iter()
-            .filter(|(source, _)| is_selected(source))
-            .map(|(source, count)| {
-                format!(
-                    "archived WAL of {source} is missing from this store ({}): a recovery may stop early",
-                    count_of(*count, "page")
-                )
-            }),
-    );
+/// Warns about missing snapshots and WAL.
+fn warn_gaps(gaps: &Gaps) {
+    warn(gaps.missing.iter().map(|(source, id, at)| {
+        format!(
+            "snapshot {id} of {source}, finished {}, is missing from this store",
+            short_time(*at)
+        )
+    }));
+    warn(gaps.pages.iter().map(|(source, count)| {
+        format!(
+            "archived WAL of {source} is missing from this store ({})",
+            count_of(*count, "page")
+        )
+    }));
 }
 
 fn warn(mut lines: impl Iterator<Item = String>) {
@@ -69,16 +58,21 @@ fn warn(mut lines: impl Iterator<Item = String>) {
     }
 }
 
-/// Fails if the storage service refuses to return a root object that may hold WAL from after this snapshot, or if an
-/// export may lack such WAL. WAL replay would silently stop before that WAL.
+/// Fails if the store lacks, or cannot serve, a part of the journal after this snapshot. A replay to the end would
+/// silently stop before it.
 pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snapshot) -> Result<()> {
     let clear = &snapshot.root().clear;
-    let snapshot_root_name = ObjectName::root(&clear.vault, &clear.snapshot);
-    // Within a vault, the names of root objects sort by creation time.
-    let is_later = |refused: &&Refused| {
-        refused.cause == Cause::Inaccessible && refused.object.as_str() > snapshot_root_name.as_str()
+    let lost = repository.lost_pages_after(snapshot);
+    let is_inaccessible = |refused: &&Refused| {
+        let is_named = |id: &SnapshotId| ObjectName::root(&clear.vault, id).as_str() == refused.object;
+        refused.cause == Cause::Inaccessible && lost.iter().any(is_named)
     };
-    match repository.refused().iter().find(is_later) {
+    match repository.refused().iter().find(is_inaccessible) {
+        Some(refused) => Err(Fault::new(
+            refused.kind,
+            format!("{} may hold later WAL, but cannot be read", refused.object),
+        )
+        .with_hint("make it readable, use another store, or add --accept-loss to recover without it")),
         None if repository.export_may_end_early(&clear.source) => Err(findings(format!(
             "this export is incomplete, so the recovery of {} could stop before its latest state",
             clear.source
@@ -86,12 +80,15 @@ pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snaps
         .with_hint(
             "finish the export or copy it again, or add --accept-loss to recover from the WAL that it has",
         )),
-        None => Ok(()),
-        Some(refused) => Err(Fault::new(
-            refused.kind,
-            format!("{} may hold later WAL, but cannot be read", refused.object),
-        )
-        .with_hint("make it readable, use another store, or add --accept-loss to recover without it")),
+        None if lost.is_empty() => Ok(()),
+        None => Err(findings(format!(
+            "this store lacks or cannot read {} after snapshot {}, so the recovery of {} could stop before its \
+             latest state; nothing was restored",
+            count_of(lost.len() as u64, "journal page"),
+            clear.snapshot,
+            clear.source
+        ))
+        .with_hint("copy the store again in full, use another store, or add --accept-loss to recover without them")),
     }
 }
 
@@ -118,7 +115,7 @@ pub(super) fn add_cause_hint(repository: &OfflineRepository, id: SnapshotId, err
 /// Warns about missing objects, and fails unless the store is complete and every object is usable.
 pub(in super::super) fn require_complete_store(refused: &[Refused], gaps: &Gaps) -> Result<()> {
     warn_refused(&gaps.unreadable);
-    warn_gaps(gaps, None);
+    warn_gaps(gaps);
     let mut causes: BTreeMap<Cause, u64> = BTreeMap::new();
     for refused in refused.iter().chain(&gaps.unreadable) {
         *causes.entry(refused.cause).or_default() += 1;

@@ -5,6 +5,7 @@ use crate::{
     address::{Address, At, parse_at},
     cli::RecoverArgs,
 };
+use holdfast_client::latest::rollback_refusal;
 use holdfast_core::{
     ErrorKind, Fault, Result, SnapshotId, SourceRef, UnixMillis,
     fault::{conflict, invalid, not_found},
@@ -13,7 +14,7 @@ use holdfast_core::{
 use holdfast_drivers::position_of;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
-    OfflineRepository, Snapshot,
+    LostSnapshot, OfflineRepository, Snapshot,
     latest::{
         End, Loss,
         selection::{Flaw, Measure, Rule},
@@ -36,6 +37,8 @@ pub(super) struct Chosen {
     pub is_named: bool,
     /// A newer snapshot that was skipped because it is partial.
     partial: Option<SnapshotId>,
+    /// A newer snapshot that could not be considered.
+    lost: Option<LostSnapshot>,
 }
 
 impl Chosen {
@@ -45,11 +48,20 @@ impl Chosen {
             id,
             is_named: false,
             partial: None,
+            lost: None,
         }
     }
 
-    /// The result of a restore that has otherwise succeeded.
-    pub fn verdict(&self, is_replay: bool, losses: &[&Loss]) -> Result<()> {
+    /// Fails if a restore that overwrites data would replace that of a newer snapshot.
+    pub fn refuse_rollback(&self, is_replay: bool) -> Result<()> {
+        if let Some(lost) = self.lost_data(is_replay) {
+            return Err(rollback_refusal(&lost.describe()).with_hint(self.lost_hint()));
+        }
+        Ok(())
+    }
+
+    /// Fails if the snapshot lacks items, unless the user has named it.
+    pub fn check_losses(&self, losses: &[&Loss]) -> Result<()> {
         let describe = |loss: &&Loss| match loss.last_copy {
             Some(id) => format!("{} (last copy: snapshot {id})", loss.describe()),
             None => loss.describe(),
@@ -59,10 +71,36 @@ impl Chosen {
             return Err(Fault::new(ErrorKind::Partial, text)
                 .with_hint("recover that data from its last copy, with --path"));
         }
+        Ok(())
+    }
+
+    /// The result of a restore that has otherwise succeeded. `is_replay` means that a journal has supplied the later
+    /// changes.
+    pub fn verdict(&self, is_replay: bool) -> Result<()> {
+        if let Some(lost) = self.lost_data(is_replay) {
+            let text = format!(
+                "the data is from snapshot {}, because {}",
+                self.id,
+                lost.describe()
+            );
+            return Err(Fault::new(ErrorKind::Partial, text).with_hint(self.lost_hint()));
+        }
         self.partial.filter(|_| !is_replay).map_or(Ok(()), |newer| {
             let text = format!("the partial snapshot {newer} has newer versions of some data");
             Err(Fault::new(ErrorKind::Partial, text).with_hint("name that snapshot to restore them"))
         })
+    }
+
+    /// The lost snapshot, unless the replay supplies its data.
+    fn lost_data(&self, is_replay: bool) -> Option<LostSnapshot> {
+        self.lost.filter(|lost| !is_replay || lost.follows_reset)
+    }
+
+    fn lost_hint(&self) -> String {
+        format!(
+            "copy the store again in full, use another store, or name the snapshot {} to accept its older data",
+            self.id
+        )
     }
 }
 
@@ -140,6 +178,7 @@ pub(super) async fn choose(
     let partial = selection.reasons().find(|(_, flaw)| *flaw == Flaw::Partial);
     let chosen = Chosen {
         partial: partial.map(|(index, _)| ids[index]),
+        lost: repository.lost_snapshot_after(id, time),
         ..Chosen::selected(id)
     };
     repository.read_tail_of(id).await?;
@@ -179,8 +218,10 @@ pub(super) async fn set_target(
     if has_target || is_cluster || has_stream {
         repository.read_journal(snapshot).await?;
     }
-    if !has_target {
-        target.latest = has_stream || (is_cluster && has_wal(repository, snapshot));
+    if !has_target && (is_cluster || has_stream) {
+        // The store may have lost all WAL of a source that archives it.
+        target.latest =
+            has_stream || has_wal(repository, snapshot) || !repository.lost_pages_after(snapshot).is_empty();
     }
     Ok(())
 }

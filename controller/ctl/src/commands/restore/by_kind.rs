@@ -2,7 +2,7 @@
 
 use super::confirm;
 use crate::{
-    cli::{DumpArgs, GitArgs, KubernetesArgs, RecoverArgs, RestoreArgs, ServerArgs},
+    cli::{DumpArgs, ExistingPolicy, GitArgs, KubernetesArgs, RecoverArgs, RestoreArgs, ServerArgs},
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
     output::{self, Format},
@@ -93,6 +93,12 @@ impl Request<'_> {
     /// The items that the options select.
     pub(in super::super) fn scope(&self) -> holdfast_restore::latest::Scope {
         super::request::scope_of(self.files, self.server, self.git, self.kubernetes)
+    }
+
+    /// Whether the restore may replace or delete current data.
+    pub(in super::super) fn overwrites(&self) -> bool {
+        let replaces = self.server.replace || self.kubernetes.existing == Some(ExistingPolicy::Replace);
+        self.files.overwrites() || self.delete || replaces
     }
 
     /// Adds the commands to replay after the snapshot.
