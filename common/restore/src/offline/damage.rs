@@ -11,7 +11,7 @@ use holdfast_job::gap::{self, Gap, Test};
 use holdfast_policy::{
     items::{Loss, Scope},
     selection::{
-        Candidate, Counts, Measure, Rule, Selection,
+        Candidate, Counts, Flaw, Measure, Rule, Selection,
         gaps::{self, Evidence, Gaps},
         select,
     },
@@ -37,10 +37,18 @@ impl OfflineRepository {
                 bytes: snapshot.bytes,
             }),
             partial: snapshot.partial,
-            ..self.record(snapshot.id).map(candidate).unwrap_or_default()
+            ..self.candidate(snapshot.id).unwrap_or_default()
         }));
         let ids = found.iter().map(|snapshot| snapshot.id).collect();
         (ids, select(&candidates, rule))
+    }
+
+    /// Why a snapshot is avoided although it may have good data. A partial or empty snapshot has none to offer.
+    pub fn avoided_flaw(&self, id: SnapshotId) -> Option<Flaw> {
+        let found = super::describe(self.roots.get(&id)?);
+        let candidate = self.candidate(id).filter(|_| !found.partial && found.files > 0)?;
+        let doubts = select(&[candidate], Rule::interactive(Measure::Files)).doubts;
+        doubts.first().copied()
     }
 
     /// Why a source has ended, unless it has been backed up again since the catalog backup.
@@ -68,7 +76,7 @@ impl OfflineRepository {
         let own = self.record(id)?;
         let source = &own.source;
         let history = self.history(source, id);
-        let doubts = select(&[candidate(own)], Rule::interactive(Measure::Files)).doubts;
+        let doubts = select(&[self.candidate(id)?], Rule::interactive(Measure::Files)).doubts;
         let copy = gaps::describe_copy(source, gaps::last_intact_before(&history, id));
         let flaw = doubts.first().map(|flaw| format!("{} ({copy})", flaw.describe()));
         let clauses = flaw
@@ -115,6 +123,10 @@ impl OfflineRepository {
             .filter(is_lacking)
             .filter(|loss| scope.covers(&loss.path))
             .collect()
+    }
+
+    fn candidate(&self, id: SnapshotId) -> Option<Candidate> {
+        self.record(id).map(candidate)
     }
 
     fn record(&self, id: SnapshotId) -> Option<&SnapshotRecord> {

@@ -39,6 +39,8 @@ pub(super) struct Chosen {
     partial: Option<SnapshotId>,
     /// A newer snapshot that could not be considered.
     lost: Option<LostSnapshot>,
+    /// A newer snapshot that was skipped, but may have good data.
+    suspect: Option<(SnapshotId, Flaw)>,
 }
 
 impl Chosen {
@@ -49,6 +51,7 @@ impl Chosen {
             is_named: false,
             partial: None,
             lost: None,
+            suspect: None,
         }
     }
 
@@ -57,7 +60,14 @@ impl Chosen {
         if let Some(lost) = self.lost_data(is_replay) {
             return Err(rollback_refusal(&lost.describe()).with_hint(self.lost_hint()));
         }
-        Ok(())
+        let Some((newer, flaw)) = self.suspect.filter(|_| !is_replay) else {
+            return Ok(());
+        };
+        let reason = format!("snapshot {newer} {}", flaw.describe());
+        Err(rollback_refusal(&reason).with_hint(format!(
+            "name the snapshot: {} for the older one, or {newer} for the newer one",
+            self.id
+        )))
     }
 
     /// Fails if the snapshot lacks items, unless the user has named it.
@@ -179,6 +189,8 @@ pub(super) async fn choose(
     let chosen = Chosen {
         partial: partial.map(|(index, _)| ids[index]),
         lost: repository.lost_snapshot_after(id, time),
+        suspect: (selection.skipped.iter())
+            .find_map(|(index, _)| Some((ids[*index], repository.avoided_flaw(ids[*index])?))),
         ..Chosen::selected(id)
     };
     repository.read_tail_of(id).await?;
