@@ -18,6 +18,7 @@ mod streams;
 mod takeover;
 
 pub use crate::error::cause::Cause;
+pub use damage::RecordsDefect;
 pub use export::{Export, ExportedKeys, VerifiedExport};
 pub use gaps::Gaps;
 pub use lost::LostSnapshot;
@@ -109,6 +110,8 @@ pub struct OfflineRepository {
     /// The stream tail that was read most recently.
     tail: Option<(TailId, Arc<StreamTail>)>,
     refused: Vec<Refused>,
+    /// The unusable files of catalog backups that are newer than the inventory.
+    damaged_catalog: Vec<Refused>,
     /// The listing of the packs that a takeover shares between its vaults.
     packs: tokio::sync::OnceCell<Vec<Candidate>>,
 }
@@ -169,6 +172,7 @@ impl OfflineRepository {
             pages: BTreeMap::new(),
             tail: None,
             refused: Vec::new(),
+            damaged_catalog: Vec::new(),
             packs: tokio::sync::OnceCell::new(),
         };
         repository.inventory = repository.newest_inventory(kit).await?;
@@ -274,6 +278,11 @@ impl OfflineRepository {
     /// The objects that were refused, with the reasons. Callers should show them, because a healthy store has none.
     pub fn refused(&self) -> &[Refused] {
         &self.refused
+    }
+
+    /// The newest files of catalog backups, if they cannot be used. No snapshot needs them.
+    pub fn damaged_catalog(&self) -> &[Refused] {
+        &self.damaged_catalog
     }
 
     /// Opens one snapshot. Pack directories are read later, as its blobs are requested.

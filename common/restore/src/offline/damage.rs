@@ -18,7 +18,46 @@ use holdfast_policy::{
     succession::{End, final_successor},
 };
 
+/// A controller records a snapshot within seconds. A store that was still written to this much later has lost records.
+const RECORD_DELAY_MAX_MS: u64 = 3600 * 1000;
+
+/// Why the findings about a snapshot may be unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordsDefect {
+    Missing,
+    Damaged,
+    Outdated,
+}
+
+impl RecordsDefect {
+    /// Describes the defect in a sentence.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Missing => "this store has no catalog backup that the kit opens",
+            Self::Damaged => "the newest catalog backup in this store is damaged or unreadable",
+            Self::Outdated => "the catalog backups in this store end before that snapshot",
+        }
+    }
+}
+
 impl OfflineRepository {
+    /// Why the selection of the snapshot `id` could not consult current records.
+    pub fn records_defect(&self, id: SnapshotId) -> Option<RecordsDefect> {
+        let Some(inventory) = &self.inventory else {
+            return Some(RecordsDefect::Missing);
+        };
+        if inventory.lacks_changes {
+            return Some(RecordsDefect::Damaged);
+        }
+        let finished_at = self.roots.get(&id)?.clear.finished_at;
+        let due_at = finished_at.saturating_add(RECORD_DELAY_MAX_MS);
+        let is_overdue =
+            (self.roots.values().chain(self.pages.values())).any(|root| root.clear.finished_at > due_at);
+        let is_unrecorded = self.record(id).is_none() && finished_at > inventory.written_at;
+        // After a takeover, the later records are sealed to another kit.
+        (is_unrecorded && is_overdue && !inventory.is_superseded).then_some(RecordsDefect::Outdated)
+    }
+
     /// Selects among the snapshots of `source` that had finished by `time`. The indexes of the selection refer to the
     /// returned IDs.
     pub fn select(&self, source: &SourceRef, time: UnixMillis, rule: Rule) -> (Vec<SnapshotId>, Selection) {

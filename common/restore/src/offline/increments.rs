@@ -1,13 +1,14 @@
 //! Opens a complete catalog backup together with the increments that follow it.
 
 use super::download;
-use crate::Result;
+use crate::{RestoreError, Result};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use holdfast_net::{
     catalog_copy::{self, BackupNumber, COPY_MAX, Records},
     kit::RecoveryKit,
 };
-use holdfast_store::{Listed, ObjectKind, ObjectName, Store};
+use holdfast_store::{Listed, ObjectKind, ObjectName, Store, StoreError};
 use std::{collections::HashSet, sync::Arc};
 
 /// Larger increments are read one at a time, which bounds the memory.
@@ -17,6 +18,15 @@ const SMALL_INCREMENT_MAX: u64 = 1 << 20;
 pub(super) struct CatalogFiles {
     pub complete: Vec<Listed>,
     increments: Vec<Listed>,
+}
+
+/// The records of a complete backup and its increments.
+pub(super) struct OpenedCatalog {
+    pub records: Vec<u8>,
+    /// The increments after the last applied one that are damaged, or that follow a lost one.
+    pub unusable: Vec<ObjectName>,
+    /// Whether some of those are more than the second file of the last applied increment.
+    pub lacks_changes: bool,
 }
 
 impl CatalogFiles {
@@ -42,23 +52,47 @@ impl CatalogFiles {
         name: &ObjectName,
         bytes: &[u8],
         kit: &RecoveryKit,
-    ) -> Result<Option<Vec<u8>>> {
+    ) -> Result<Option<OpenedCatalog>> {
         let Ok(complete) = catalog_copy::open(bytes, &kit.recovery_key) else {
             return Ok(None);
         };
         let mut records = Records::new(complete);
+        let mut unusable = Vec::new();
+        // The number of files of the last applied increment that have not been seen.
+        let mut spare_files = 0;
         for names in self.batches_after(number_of(name)) {
             let mut reads = download(Arc::clone(store), names, COPY_MAX);
-            while let Some((_, (), read)) = reads.next().await {
-                // Each increment has two files. `apply` ignores the second if the first was intact.
-                match read.map(|bytes| catalog_copy::open(&bytes, &kit.recovery_key)) {
-                    Ok(Ok(increment)) => records.apply(&increment),
+            while let Some((file, (), read)) = reads.next().await {
+                let sealed = match read {
+                    Ok(sealed) => sealed,
                     Err(error) if error.is_outage() => return Err(error),
-                    Ok(Err(_)) | Err(_) => {}
+                    // A running controller has replaced it with a complete backup.
+                    Err(RestoreError::Store(StoreError::NotFound(_))) => continue,
+                    Err(_) => Bytes::new(),
+                };
+                let Ok(increment) = catalog_copy::open(&sealed, &kit.recovery_key) else {
+                    // An intact file is sealed to another kit.
+                    if !catalog_copy::is_whole(&sealed) {
+                        unusable.push(file);
+                    }
+                    continue;
+                };
+                // Each increment has two files. `apply` ignores the second if the first was intact.
+                let is_second = records.ends_with(&increment) || unusable.len() > spare_files;
+                records.apply(&increment);
+                if records.ends_with(&increment) {
+                    unusable.clear();
+                    spare_files = usize::from(!is_second);
+                } else {
+                    unusable.push(file);
                 }
             }
         }
-        Ok(Some(std::mem::take(&mut *records.bytes)))
+        Ok(Some(OpenedCatalog {
+            records: std::mem::take(&mut *records.bytes),
+            lacks_changes: unusable.len() > spare_files,
+            unusable,
+        }))
     }
 
     /// The later increments of the same catalog, in batches that may be read concurrently.
@@ -74,6 +108,12 @@ impl CatalogFiles {
             .map(|batch| batch.iter().map(|listed| (listed.name.clone(), ())).collect())
             .collect()
     }
+}
+
+/// Whether two names can be the two files of one complete backup.
+pub(super) fn are_copies(one: &ObjectName, other: &ObjectName) -> bool {
+    let (one, other) = (number_of(one), number_of(other));
+    one.tag() == other.tag() && one.audit_sequence() == other.audit_sequence()
 }
 
 fn number_of(name: &ObjectName) -> BackupNumber {

@@ -1,11 +1,17 @@
 //! Reads the parts of a catalog backup that an offline restore needs: the expected contents of the store, and a second
 //! copy of the key objects.
 
-use super::{Cause, OfflineRepository, Refused, increments::CatalogFiles};
+use super::{
+    Cause, OfflineRepository, Refused,
+    increments::{CatalogFiles, OpenedCatalog, are_copies},
+};
 use crate::{RestoreError, Result};
 use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId, limits::SEALED_BLOB_MAX};
-use holdfast_net::{catalog_copy::COPY_MAX, kit::RecoveryKit};
-use holdfast_store::{Area, ObjectKind};
+use holdfast_net::{
+    catalog_copy::{self, COPY_MAX},
+    kit::RecoveryKit,
+};
+use holdfast_store::{Area, ObjectKind, ObjectName};
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
@@ -41,6 +47,9 @@ pub(super) struct Inventory {
     /// Whether the store has a newer catalog backup that the kit does not open, as it does after a takeover.
     #[serde(skip)]
     pub is_superseded: bool,
+    /// Whether the store has later records that are damaged or unreadable.
+    #[serde(skip)]
+    pub lacks_changes: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -157,22 +166,38 @@ impl OfflineRepository {
             }
             listed => CatalogFiles::new(listed.unwrap_or_default()),
         };
+        // The newer complete backups that are damaged or unreadable.
+        let mut skipped: Vec<ObjectName> = Vec::new();
         for (newer_count, listed) in files.complete.iter().rev().enumerate() {
             let bytes = match self.store.get(&listed.name, COPY_MAX).await {
                 Ok(bytes) => bytes,
                 Err(error) if error.is_denied() || error.is_unreadable() => {
                     self.refused
                         .push(Refused::new(&listed.name, Cause::Unreadable, &error.into()));
+                    skipped.push(listed.name.clone());
                     continue;
                 }
                 Err(error) if error.is_outage() => return Err(error.into()),
                 Err(_) => continue,
             };
-            if let Some(records) = files.open(&self.store, &listed.name, &bytes, kit).await?
-                && let Ok(inventory) = rmp_serde::from_slice(&records)
+            if !catalog_copy::is_whole(&bytes) {
+                self.damaged_catalog.push(Refused::catalog(&listed.name));
+                skipped.push(listed.name.clone());
+                continue;
+            }
+            if let Some(opened) = files.open(&self.store, &listed.name, &bytes, kit).await?
+                && let Ok(inventory) = rmp_serde::from_slice::<Inventory>(&opened.records)
             {
+                let is_newest = match &skipped[..] {
+                    [] => true,
+                    [other] => are_copies(other, &listed.name),
+                    _ => false,
+                };
+                self.damaged_catalog
+                    .extend(opened.unusable.iter().map(Refused::catalog));
                 return Ok(Some(Inventory {
                     is_superseded: newer_count > 0,
+                    lacks_changes: opened.lacks_changes || !is_newest,
                     ..inventory
                 }));
             }
@@ -195,7 +220,8 @@ impl OfflineRepository {
                     Err(error) if error.is_outage() => return Err(error.into()),
                     read => read,
                 }
-                && let Some(records) = files.open(&self.store, &listed.name, &bytes, kit).await?
+                && let Some(OpenedCatalog { records, .. }) =
+                    files.open(&self.store, &listed.name, &bytes, kit).await?
                 && let Ok(inventory) = rmp_serde::from_slice::<Inventory>(&records)
                 && !inventory.is_export
             {

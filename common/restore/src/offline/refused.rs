@@ -59,6 +59,16 @@ impl Refused {
         }
     }
 
+    /// A file of a catalog backup whose records cannot be used.
+    pub(super) fn catalog(name: &ObjectName) -> Self {
+        Self {
+            object: name.to_string(),
+            cause: Cause::Damaged,
+            kind: ErrorKind::Corrupt,
+            reason: "this catalog backup is damaged, or continues one that is lost".into(),
+        }
+    }
+
     /// A root whose vault's keys are unavailable.
     pub(super) fn without_key(name: &ObjectName, cause: Cause) -> Self {
         Self {

@@ -433,7 +433,9 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
         };
         message!("note: {subject} was written at {}", short_time(at));
     }
-    findings::require_complete_store(repository.refused(), &gaps?)
+    findings::warn_refused(repository.damaged_catalog());
+    let refused = [repository.refused(), repository.damaged_catalog()].concat();
+    findings::require_complete_store(&refused, &gaps?)
 }
 
 fn explain_missing_bucket_store(error: StoreError) -> Fault {

@@ -136,6 +136,11 @@ impl Records {
         }
     }
 
+    /// Whether this increment is the last one that was applied.
+    pub fn ends_with(&self, increment: &[u8]) -> bool {
+        self.id == blake3::hash(increment)
+    }
+
     fn patched(&self, increment: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let mut rest = increment.strip_prefix(MAGIC)?.strip_prefix(self.id.as_bytes())?;
         let mut parts = Vec::new();

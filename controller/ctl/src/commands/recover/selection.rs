@@ -14,7 +14,7 @@ use holdfast_core::{
 use holdfast_drivers::position_of;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
-    LostSnapshot, OfflineRepository, Snapshot,
+    LostSnapshot, OfflineRepository, RecordsDefect, Snapshot,
     latest::{
         End, Loss,
         selection::{Flaw, Measure, Rule},
@@ -41,6 +41,8 @@ pub(super) struct Chosen {
     lost: Option<LostSnapshot>,
     /// A newer snapshot that was skipped, but may have good data.
     suspect: Option<(SnapshotId, Flaw)>,
+    /// Why the selection may have missed a finding.
+    records_defect: Option<RecordsDefect>,
 }
 
 impl Chosen {
@@ -52,6 +54,7 @@ impl Chosen {
             partial: None,
             lost: None,
             suspect: None,
+            records_defect: None,
         }
     }
 
@@ -94,6 +97,17 @@ impl Chosen {
                 lost.describe()
             );
             return Err(Fault::new(ErrorKind::Partial, text).with_hint(self.lost_hint()));
+        }
+        if let Some(defect) = self.records_defect {
+            let text = format!(
+                "snapshot {} may be outdated, damaged or encrypted by ransomware, because the findings about it are \
+                 unknown: {}",
+                self.id,
+                defect.describe()
+            );
+            return Err(Fault::new(ErrorKind::Partial, text).with_hint(
+                "check the restored data, use another store, or name a snapshot that --list shows",
+            ));
         }
         self.partial.filter(|_| !is_replay).map_or(Ok(()), |newer| {
             let text = format!("the partial snapshot {newer} has newer versions of some data");
@@ -189,6 +203,7 @@ pub(super) async fn choose(
     let chosen = Chosen {
         partial: partial.map(|(index, _)| ids[index]),
         lost: repository.lost_snapshot_after(id, time),
+        records_defect: repository.records_defect(id),
         suspect: (selection.skipped.iter())
             .find_map(|(index, _)| Some((ids[*index], repository.avoided_flaw(ids[*index])?))),
         ..Chosen::selected(id)
