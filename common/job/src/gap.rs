@@ -42,7 +42,7 @@ impl Cause {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
     /// A path in the snapshot, or `database NAME`. Empty if the gap may affect any data.
     pub item: String,

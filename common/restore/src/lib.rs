@@ -48,8 +48,8 @@ pub use files::{
     Layout, OnRemoval, Owners, Renumbered, RestoreOptions, extra_paths, read_back::read_back, restore,
 };
 pub use offline::{
-    Cause, Export, ExportedKeys, Gaps, LostSnapshot, OfflineRepository, RecordsDefect, RecoveredSnapshot,
-    RecoveredVault, Refused, VerifiedExport,
+    Cause, Export, ExportedFindings, ExportedKeys, Gaps, LostSnapshot, OfflineRepository, RecordsDefect,
+    RecoveredSnapshot, RecoveredVault, Refused, SnapshotFindings, VerifiedExport,
 };
 pub use path::{join_path, names, shown};
 pub use problem::Problem;

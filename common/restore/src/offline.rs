@@ -21,6 +21,7 @@ pub use crate::error::cause::Cause;
 pub use damage::RecordsDefect;
 pub use export::{Export, ExportedKeys, VerifiedExport};
 pub use gaps::Gaps;
+pub use inventory::{ExportedFindings, SnapshotFindings};
 pub use lost::LostSnapshot;
 pub use refused::Refused;
 

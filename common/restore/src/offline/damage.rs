@@ -3,7 +3,7 @@
 
 use super::{
     OfflineRepository,
-    inventory::{ProblemRecord, SnapshotRecord},
+    inventory::{ProblemRecord, SnapshotFindings, SnapshotRecord},
 };
 use crate::Snapshot;
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
@@ -97,6 +97,11 @@ impl OfflineRepository {
         if own.any(|root| root.clear.started_at > inventory.written_at) {
             return None;
         }
+        if let Some((_, successor)) =
+            (inventory.exported_findings.ended.iter()).find(|(name, _)| name == source)
+        {
+            return Some(successor.clone().map_or(End::Withdrawn, End::ReplacedBy));
+        }
         let successor_of = |source: &SourceRef| {
             let record = inventory.sources.iter().find(|record| record.source == *source)?;
             final_successor(&record.successions)
@@ -125,7 +130,7 @@ impl OfflineRepository {
         Some(format!("snapshot {id} of {source} {predicate}"))
     }
 
-    /// The gaps that affect a restore of `scope`. An export or an older catalog backup does not list them, and the root
+    /// The gaps that affect a restore of `scope`. An older export or catalog backup does not list them, and the root
     /// object then shows only that there are some.
     pub fn gaps_within(&self, snapshot: &Snapshot, scope: &Scope) -> Gaps {
         let (root, trees) = (&snapshot.root().clear, &snapshot.root().sealed.trees);
@@ -137,7 +142,7 @@ impl OfflineRepository {
         let is_listed = self.record(root.snapshot).is_some_and(|record| {
             record.partial == root.partial && (!has_gaps || !record.left_out.is_empty())
         });
-        if !is_listed {
+        if !is_listed && self.exported().all(|found| found.id != root.snapshot) {
             let mut own = gap::list([], root.partial.into(), [], None);
             let text = "its backup recorded missing or doubtful data, which this store does not list";
             own.extend(has_gaps.then(|| Gap::new(gap::Cause::Uncovered, "", text)));
@@ -158,14 +163,29 @@ impl OfflineRepository {
         let losses = own.flat_map(|(_, findings)| &findings.shortfall.losses);
         let is_lacking =
             |loss: &&Loss| loss.since <= finished_at && loss.until.is_none_or(|until| finished_at < until);
+        let exported = self.exported().filter(|found| found.id == root.snapshot);
         losses
             .filter(is_lacking)
+            .chain(exported.flat_map(|found| &found.losses))
             .filter(|loss| scope.covers(&loss.path))
             .collect()
     }
 
     fn candidate(&self, id: SnapshotId) -> Option<Candidate> {
-        self.record(id).map(candidate)
+        let Some(found) = self.exported().find(|found| found.id == id) else {
+            return self.record(id).map(candidate);
+        };
+        Some(Candidate {
+            anomaly: found.has_anomaly,
+            restored_in_test: found.restored_in_test,
+            // An export also has findings about snapshots that it does not contain, and so cannot offer.
+            damaged_root: self.record(id).is_none(),
+            ..Candidate::default()
+        })
+    }
+
+    fn exported(&self) -> impl Iterator<Item = &SnapshotFindings> {
+        (self.inventory.iter()).flat_map(|inventory| &inventory.exported_findings.snapshots)
     }
 
     fn record(&self, id: SnapshotId) -> Option<&SnapshotRecord> {
@@ -174,6 +194,16 @@ impl OfflineRepository {
 
     /// The evidence for the visible snapshots of a source and for `id`, newest first.
     fn history(&self, source: &SourceRef, id: SnapshotId) -> Vec<Evidence> {
+        let mut exported = Vec::from_iter(self.exported().filter(|found| found.source == *source));
+        if !exported.is_empty() {
+            exported.sort_by_key(|found| std::cmp::Reverse(found.sequence));
+            let convert = |found: &SnapshotFindings| {
+                let candidate = self.candidate(found.id).unwrap_or_default();
+                let is_examined = found.restored_in_test == Some(true);
+                Evidence::new(found.id, &candidate, found.gaps.clone(), is_examined)
+            };
+            return exported.into_iter().map(convert).collect();
+        }
         let all = self.inventory.iter().flat_map(|inventory| &inventory.snapshots);
         let mut records: Vec<&SnapshotRecord> = all
             .filter(|record| record.source == *source && (record.deleted_at == 0 || record.id == id))

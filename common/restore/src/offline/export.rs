@@ -10,7 +10,7 @@ mod blobs;
 use super::{
     LoadedPages,
     exported::write_tail_file,
-    inventory::{Inventory, SnapshotRecord, VaultContent, VaultRecord},
+    inventory::{ExportedFindings, Inventory, SnapshotRecord, VaultContent, VaultRecord},
     streams::{files_of, journal_of},
 };
 use crate::{
@@ -255,7 +255,7 @@ impl VerifiedExport {
 
     /// Makes the snapshots visible, and writes the inventory, which is encrypted to the recovery `kit`. Returns the
     /// total size of the packs.
-    pub async fn finish(self, kit: SealingRecipient) -> Result<u64> {
+    pub async fn finish(self, kit: SealingRecipient, findings: ExportedFindings) -> Result<u64> {
         let store = &self.export.store;
         let (mut packs_by_vault, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
         for pack in StoreSource::list(store).await? {
@@ -269,6 +269,7 @@ impl VerifiedExport {
         let mut inventory = Inventory {
             written_at: holdfast_core::unix_millis(holdfast_core::now()),
             is_export: true,
+            exported_findings: findings,
             ..Inventory::default()
         };
         for file in std::fs::read_dir(store.path().join(TAIL_DIR))

@@ -7,10 +7,12 @@ use super::{
 };
 use crate::{RestoreError, Result};
 use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId, limits::SEALED_BLOB_MAX};
+use holdfast_job::gap::Gap;
 use holdfast_net::{
     catalog_copy::{self, COPY_MAX},
     kit::RecoveryKit,
 };
+use holdfast_policy::items::Loss;
 use holdfast_store::{Area, ObjectKind, ObjectName};
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -44,12 +46,39 @@ pub(super) struct Inventory {
     pub sources: Vec<SourceRecord>,
     #[serde(default, skip_serializing)]
     pub registrations: Vec<(SourceRef, RegistrationRecord)>,
+    /// What the cluster knew when it wrote an export. Empty in other stores, and in exports of version 0.4.0 or earlier.
+    #[serde(default)]
+    pub exported_findings: ExportedFindings,
     /// Whether the store has a newer catalog backup that the kit does not open, as it does after a takeover.
     #[serde(skip)]
     pub is_superseded: bool,
     /// Whether the store has later records that are damaged or unreadable.
     #[serde(skip)]
     pub lacks_changes: bool,
+}
+
+/// The findings that an export carries, in place of a catalog backup's records.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExportedFindings {
+    /// The exported snapshots, and the earlier ones whose test restores apply to them.
+    pub snapshots: Vec<SnapshotFindings>,
+    /// The sources that have ended, each with the one that has replaced it.
+    pub ended: Vec<(SourceRef, Option<SourceRef>)>,
+}
+
+/// What is known against one snapshot.
+#[derive(Serialize, Deserialize)]
+pub struct SnapshotFindings {
+    pub id: SnapshotId,
+    pub source: SourceRef,
+    pub sequence: u64,
+    pub has_anomaly: bool,
+    /// Whether its last test restore could restore it; `None` if it has had none.
+    pub restored_in_test: Option<bool>,
+    pub gaps: Vec<Gap>,
+    /// The items that it lacks.
+    pub losses: Vec<Loss>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -108,7 +137,7 @@ pub(super) struct FindingsRecord {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ShortfallRecord {
-    pub losses: Vec<holdfast_policy::items::Loss>,
+    pub losses: Vec<Loss>,
 }
 
 #[derive(Default, Deserialize)]

@@ -1,5 +1,6 @@
 //! `export`: copies chosen snapshots, with their WAL, into a directory that `recover` reads.
 
+mod known;
 mod selection;
 
 use crate::{
@@ -27,7 +28,7 @@ use holdfast_store::MARKER;
 use selection::{JournalSelection, ListedFile, ReplayStart};
 use serde::Serialize;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Component, Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -216,7 +217,9 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         report.problems.extend(check_wal(&verified, one, others).await?);
     }
     let kit = cluster.context.recovery_recipient.clone();
-    report.bytes = verified.finish(kit).await?;
+    let sources = BTreeSet::from_iter(chosen.iter().map(|chosen| chosen.row.source.clone()));
+    let known = known::collect(cluster, sources, &report.snapshots).await?;
+    report.bytes = verified.finish(kit, known).await?;
     Ok(report)
 }
 

@@ -6,11 +6,12 @@ use crate::{
     cluster::{Cluster, Control},
 };
 use holdfast_core::{
-    ErrorKind, Name, Result, UnixMillis, escape,
+    ErrorKind, Name, Result, SourceRef, UnixMillis, escape,
     fault::{conflict, invalid},
     message,
 };
 use holdfast_proto::v1;
+use holdfast_restore::latest::End;
 
 /// Warns if another source has newer backups of the requested data.
 pub(super) async fn warn(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
@@ -54,6 +55,13 @@ pub(crate) async fn refuse_latest_of_ended(cluster: &Cluster, address: &Address)
     Err(conflict(text).with_hint(format!(
         "restore the source that has the current data, or name a time or a snapshot: holdfastctl get snapshots {source}"
     )))
+}
+
+/// Why a source has ended, if it has.
+pub(crate) async fn end_of(cluster: &Cluster, source: &SourceRef) -> Result<Option<End>> {
+    let response = ask(cluster, source.to_string(), String::new(), None).await?;
+    let end = (response.successor.parse::<SourceRef>()).map_or(End::Withdrawn, End::ReplacedBy);
+    Ok((!response.ended.is_empty()).then_some(end))
 }
 
 /// Returns the group that has the backups of `name` for the time `at`.
