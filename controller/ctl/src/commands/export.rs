@@ -6,7 +6,7 @@ mod selection;
 use crate::{
     cli::ExportArgs,
     cluster::Cluster,
-    commands::backup::snapshot::parse_time_option,
+    commands::{backup::snapshot::parse_time_option, restore::successor},
     output::{self, bytes, count_of, short_time},
     rows::SnapshotRow,
     selector::Selector,
@@ -14,7 +14,7 @@ use crate::{
 use holdfast_client::{
     data::{Opener, audited},
     journal, latest,
-    restore::RecoveryOptions,
+    restore::{RecoveryOptions, Shortfall},
 };
 use holdfast_core::{
     ErrorKind, Fault, Generation, Result, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
@@ -23,7 +23,9 @@ use holdfast_core::{
 };
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, find_recovery_path};
 use holdfast_net::sealed;
-use holdfast_restore::{Export, ExportedKeys, Progress, Snapshot, TailState, VerifiedExport, read_tail};
+use holdfast_restore::{
+    Export, ExportedKeys, Progress, Snapshot, TailState, VerifiedExport, latest::Scope, read_tail,
+};
 use holdfast_store::MARKER;
 use selection::{JournalSelection, ListedFile, ReplayStart};
 use serde::Serialize;
@@ -63,6 +65,9 @@ struct Report {
     bytes: u64,
     /// Reasons why the exported WAL does not allow every expected recovery.
     problems: Vec<String>,
+    /// The data that the exported snapshots lack, or of which their copy is doubtful.
+    #[serde(skip)]
+    shortfalls: Vec<Fault>,
 }
 
 #[derive(Serialize)]
@@ -98,8 +103,15 @@ pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
         never = show_progress(&progress) => match never {},
     };
     output::report_as(&report, args.output.output, || describe(&report))?;
-    if report.problems.is_empty() {
+    for shortfall in &report.shortfalls {
+        crate::report::fault(shortfall);
+    }
+    if report.problems.is_empty() && report.shortfalls.is_empty() {
         return Ok(());
+    }
+    if report.problems.is_empty() {
+        let text = "the export was written, but some of its data is missing, doubtful or outdated";
+        return Err(Fault::new(ErrorKind::Partial, text));
     }
     for problem in &report.problems {
         message!("warning: {problem}");
@@ -141,9 +153,12 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         Some(text) => WalEnd::Time(parse_time_option("--wal-until", text)?),
     };
     let mut rows = BTreeMap::new();
+    let mut addresses = Vec::new();
     for text in &args.snapshots {
         let address = text.parse::<Selector>()?.resolve(cluster).await?;
+        successor::refuse_latest_of_ended(cluster, &address).await?;
         let row = cluster.resolve(&address).await?;
+        addresses.push((address, row.id));
         rows.insert(row.id, row);
     }
     let opener = Opener::new(cluster).await?;
@@ -156,12 +171,25 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
     // Fail before copying if the keys cannot be exported.
     vault_keys(cluster, &chosen).await?;
 
+    let mut shortfalls = Vec::new();
+    for (address, id) in addresses {
+        let has_journal = chosen.iter().any(|one| one.row.id == id && one.start.is_some());
+        let is_replay = has_journal && end != WalEnd::Omitted;
+        let shortfall = Shortfall::of(cluster, &address, id, &Scope::All, is_replay).await?;
+        let verdict = shortfall.gaps.verdict().and_then(|()| {
+            let hint = "to have the newer data too, export both snapshots by their IDs";
+            shortfall.verdict().map_err(|fault| fault.with_hint(hint))
+        });
+        shortfalls.extend(verdict.err());
+    }
+
     let mut report = Report {
         directory: args.to.display().to_string(),
         snapshots: chosen.iter().map(|chosen| chosen.row.id).collect(),
         journals: Vec::new(),
         bytes: 0,
         problems: Vec::new(),
+        shortfalls,
     };
     let id = export_id(&report.snapshots, end);
     let export = Export::open(&args.to, id, progress).await.map_err(Fault::from);
@@ -173,12 +201,6 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
     })?;
     for (Chosen { row, snapshot, .. }, encoded) in chosen.iter().zip(roots) {
         message!("exporting {}@{}", row.source, row.id);
-        if row.partial {
-            message!(
-                "warning: snapshot {} is partial: its backup could not read everything",
-                row.id
-            );
-        }
         let description = format!("export of {}@{}", row.source, row.id);
         let adding = async { Ok(export.add(snapshot, encoded).await?) };
         audited(cluster, &description, Some(&args.to), adding).await?;
