@@ -3,8 +3,10 @@
 //! The catalog backup lists the root objects and packs that should exist. A root's tree is walked only if those lists
 //! cannot show that it is complete: if its vault lacks a listed pack, or if the root is newer than the catalog backup.
 
-use super::{OfflineRepository, Refused};
-use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH, read::source::Candidate};
+use super::{OfflineRepository, Refused, search, streams::journal_of};
+use crate::{
+    BlobSource as _, Result, Snapshot, StoreSource, bounds::NODES_PER_FETCH, read::source::Candidate,
+};
 use holdfast_core::{IdSet, SnapshotId, SourceRef, UnixMillis};
 use holdfast_net::catalog_copy::pack_mark;
 use holdfast_repo::{BlobHeader, Root};
@@ -87,6 +89,42 @@ impl OfflineRepository {
             *gaps.pages.entry(id.source.clone()).or_default() += 1;
         }
         gaps
+    }
+
+    /// Refuses the journal pages after a snapshot whose content is missing, so that a replay treats them like missing
+    /// pages. Reads no pack unless the vault lacks one that the catalog backup lists.
+    pub async fn refuse_incomplete_pages(&mut self, snapshot: &Snapshot) -> Result<()> {
+        let journal = journal_of(snapshot.root());
+        let packs = StoreSource::list(&*self.store).await?;
+        let stored: HashSet<u64> = packs.iter().map(|pack| pack_mark(&pack.id, pack.len)).collect();
+        let contents = self
+            .inventory
+            .as_ref()
+            .map_or(&[][..], |inventory| &inventory.contents);
+        let lacks_pack = contents.iter().any(|content| {
+            content.vault == journal.vault && content.packs.iter().any(|mark| !stored.contains(mark))
+        });
+        if !lacks_pack {
+            return Ok(());
+        }
+        let packs = search::order(packs, contents, journal.vault, search::Rank::NEWEST);
+        let source = StoreSource::lazy(Arc::clone(&self.store), journal.vault, packs);
+        let mut complete_nodes = IdSet::default();
+        let mut incomplete = Vec::new();
+        for page in self.pages_in(&journal) {
+            let is_later = page.clear.snapshot > snapshot.root().clear.snapshot;
+            if is_later && !is_complete(&source, page, &mut complete_nodes).await? {
+                incomplete.push(page.clear.snapshot);
+            }
+        }
+        for id in incomplete {
+            self.pages.remove(&id);
+            self.refused.push(Refused {
+                reason: "some of its content is missing".into(),
+                ..Refused::missing(&ObjectName::root(&journal.vault, &id))
+            });
+        }
+        Ok(())
     }
 
     /// Reports all missing roots and content. Content is only checked for existence, not read.

@@ -19,7 +19,9 @@ use holdfast_core::{
     fault::{invalid, unsupported},
     message,
 };
-use holdfast_driver_postgres::restore::{DATA, RecoverTo, RecoveryTarget, WalJournal as _};
+use holdfast_driver_postgres::restore::{
+    Backup, DATA, PostgresError, RecoverTo, RecoveryTarget, WalJournal as _, find_recovery_path,
+};
 use holdfast_drivers::position_of;
 use holdfast_job::gap;
 use holdfast_net::kit::RecoveryKit;
@@ -162,6 +164,9 @@ async fn open_chosen(
     let opened = repository.snapshot(id).await;
     if let Ok(snapshot) = &opened {
         selection::set_target(args, repository, snapshot, chosen).await?;
+        if is_replay(args)? && !args.target.names_point() {
+            repository.refuse_incomplete_pages(snapshot).await?;
+        }
     }
     findings::warn_opened(repository);
     if args.target.has_target()?
@@ -226,7 +231,7 @@ async fn restore_snapshot(
     let replay = stream_replay(args, repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
-        None => recover_to(args, target, repository, &snapshot)?,
+        None => recover_to(args, target, repository, &snapshot).await?,
     };
     let request = restore::by_kind::Request::from(args).replaying(replay);
     if let Some(restore) = request
@@ -292,7 +297,7 @@ fn is_cluster(snapshot: &Snapshot) -> bool {
 
 /// Returns the WAL replay that reaches `target`, or `None` without a target. Prints notes about WAL that the replay
 /// will not include.
-fn recover_to(
+async fn recover_to(
     args: &RecoverArgs,
     target: Option<RecoveryTarget>,
     repository: &OfflineRepository,
@@ -304,7 +309,14 @@ fn recover_to(
     };
     let replay = args.target.clone().recovery(target)?;
     if replay.target == RecoveryTarget::Latest && !args.target.accept_loss {
-        findings::check_later_roots(repository, snapshot)?;
+        if let Err(refusal) = findings::check_later_roots(repository, snapshot) {
+            // --accept-loss does not cross a gap, and the error about a gap names a target that can be reached.
+            let to = RecoverTo {
+                recovery: replay,
+                journal,
+            };
+            return Err(find_gap(&to, snapshot).await.unwrap_or(refusal));
+        }
         message!(
             "note: agent spools may hold WAL that is not in this store; check STATE/spool on hosts that set `spool` in agent.toml"
         );
@@ -322,6 +334,14 @@ fn recover_to(
         recovery: replay,
         journal,
     }))
+}
+
+/// Returns the error of a recovery that a gap in the WAL would stop.
+async fn find_gap(to: &RecoverTo, snapshot: &Snapshot) -> Option<Fault> {
+    let backup = Backup::find(snapshot).await.ok()??;
+    let error = find_recovery_path(to, &backup).await.err()?;
+    let is_gap = matches!(error.downcast(), Some(PostgresError::WalMissing { .. }));
+    is_gap.then(|| Fault::from(error))
 }
 
 /// Opens a store with a recovery kit, and warns about unusable objects.

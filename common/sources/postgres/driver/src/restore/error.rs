@@ -433,10 +433,8 @@ impl PostgresError {
             Self::Bad(_) | Self::File { .. } => "choose another snapshot",
             Self::Way(_) => "choose another snapshot (SOURCE@SNAPSHOT), target or --timeline",
             Self::WalMissing { .. } => {
-                "recover to a target before the gap, or choose a snapshot after it; `holdfastctl get journal` \
-                 lists the archived WAL. Retention deletes WAL that is older than the policy's `keep.recovery`. If \
-                 the controller's state was rolled back, later WAL is still in the store: \
-                 holdfastctl recover --from STORE --kit KIT"
+                "recover to a target before the gap, choose a snapshot after it, or recover from another store that \
+                 has this WAL. Retention deletes WAL that is older than the policy's `keep.recovery`"
             }
             Self::NoRoom { .. } => {
                 "free up disk space, choose another directory, or relocate tablespaces (--tablespace NAME=DIR); on \

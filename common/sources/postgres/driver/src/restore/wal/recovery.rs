@@ -230,7 +230,17 @@ pub(crate) fn find(
     // Locate the target in those segments, and select the files that are needed to reach it.
     let on_path = segments_on_path(&plan, target, &in_backup);
     let candidates = on_path.iter().chain(&in_backup);
-    let lookup = target::find(opener, recover_to, &plan, candidates, wal, (manifest, cancel))?;
+    let lookup = if *target == RecoveryTarget::Latest && !plan.is_whole() {
+        // The recovery is refused below. Search for the last transaction before the gap, to offer it as the target.
+        let mut to_gap = recover_to.clone();
+        to_gap.recovery.target = RecoveryTarget::Time(jiff::Timestamp::MAX);
+        let found = target::find(opener, &to_gap, &plan, candidates, wal, (manifest, cancel));
+        (found.ok())
+            .filter(|lookup| matches!(lookup.location, TargetLocation::NotFound(_)))
+            .unwrap_or_else(|| TargetLocation::Unknown.into())
+    } else {
+        target::find(opener, recover_to, &plan, candidates, wal, (manifest, cancel))?
+    };
     let needed = NeededWal::of(lookup.location, recover_to, &plan, on_path, &in_backup);
     let mut files = available.files(&needed.segments, &plan, journal);
     if has_timeline_conflict {
@@ -246,7 +256,14 @@ pub(crate) fn find(
         .filter(is_only_in_old_wal)
         .collect();
     let failover = streamed::failover_note(&plan, &available, recover_to);
-    let missing = check_reachable(&plan, recover_to, wal, lookup, failover.is_some())?;
+    let missing = check_reachable(
+        &plan,
+        recover_to,
+        wal,
+        lookup,
+        manifest.stop_lsn,
+        failover.is_some(),
+    )?;
     if let TargetLocation::NotFound(last) = lookup.location {
         notes.push(failover.unwrap_or_else(|| open_end_note(last)));
     }
@@ -458,6 +475,7 @@ fn check_reachable(
     recover_to: &RecoverTo,
     wal: WalSource<'_>,
     lookup: TargetLookup,
+    end_of_backup: Lsn,
     is_in_failover: bool,
 ) -> Result<Option<String>> {
     let target = &recover_to.recovery.target;
@@ -494,10 +512,13 @@ fn check_reachable(
             }
             _ => Err(PostgresError::WalMissing {
                 missing: match (lookup.location, lookup.last_before) {
-                    (TargetLocation::NotFound(Some(time)), Some(lsn)) if lsn > Lsn::ZERO => format!(
+                    (TargetLocation::NotFound(Some(time)), Some(lsn)) if lsn >= end_of_backup => format!(
                         "{}; --lsn {lsn} recovers up to the last transaction before the gap, at {time}",
                         missing()
                     ),
+                    (TargetLocation::NotFound(_), Some(_)) => {
+                        format!("{}; --immediate recovers up to the end of the backup", missing())
+                    }
                     _ => missing(),
                 },
                 reaches: plan.reaches.map(|segment| segment.to_string()),
