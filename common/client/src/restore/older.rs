@@ -9,7 +9,7 @@ use crate::{
     losses,
     rows::SnapshotRow,
 };
-use holdfast_core::{Result, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{ErrorKind, HasKind as _, Result, SnapshotId, SourceRef, UnixMillis};
 use holdfast_job::gap::Cause;
 use holdfast_restore::{
     OfflineRepository, Snapshot,
@@ -27,6 +27,8 @@ pub struct OlderVersion {
     pub item: String,
     /// The parts of the item that were requested.
     pub paths: Vec<String>,
+    /// Those of `paths` that the selected snapshot does not have.
+    pub absent: Vec<String>,
     pub source: SourceRef,
     pub snapshot: SnapshotId,
     pub finished_at: UnixMillis,
@@ -93,12 +95,20 @@ pub async fn older_versions(cluster: &Cluster, request: &RestoreRequest) -> Resu
     }
 
     let opener = Opener::new(cluster).await?;
+    // The restore itself reports a snapshot that cannot be opened.
+    let Ok(selected) = opener.open(newest).await else {
+        return Ok(Vec::new());
+    };
     let mut versions = Vec::new();
     for candidate in candidates {
         if let Some(row) = find(candidate.copy)
             && let Ok(copy) = opener.open(row).await
         {
-            versions.extend(candidate.find_in(&copy, row.finished_millis, &wanted).await);
+            versions.extend(
+                candidate
+                    .find_in(&copy, &selected, row.finished_millis, &wanted)
+                    .await,
+            );
         }
     }
     Ok(versions)
@@ -126,7 +136,7 @@ pub async fn older_versions_in_store(
             && copy.root().clear.source == root.source
         {
             let finished_at = copy.root().clear.finished_at;
-            versions.extend(candidate.find_in(&copy, finished_at, &wanted).await);
+            versions.extend(candidate.find_in(&copy, selected, finished_at, &wanted).await);
         }
     }
     versions
@@ -169,20 +179,27 @@ impl Candidate {
     async fn find_in(
         self,
         copy: &Snapshot,
+        selected: &Snapshot,
         finished_at: UnixMillis,
         wanted: &[String],
     ) -> Option<OlderVersion> {
         let mut paths = Vec::new();
+        let mut absent = Vec::new();
         for path in wanted {
             if let Some(path) = overlap(path, &self.item)
                 && copy.lookup(path.as_bytes()).await.is_ok()
             {
                 paths.push(path.to_owned());
+                let found = selected.lookup(path.as_bytes()).await;
+                if found.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                    absent.push(path.to_owned());
+                }
             }
         }
         (!paths.is_empty()).then(|| OlderVersion {
             item: self.item,
             paths,
+            absent,
             source: copy.root().clear.source.clone(),
             snapshot: self.copy,
             finished_at,

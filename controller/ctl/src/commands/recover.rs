@@ -131,6 +131,7 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
     let is_replay = is_replay(&args)?;
     if restore::by_kind::Request::from(&args).overwrites() {
         chosen.refuse_rollback(is_replay)?;
+        selection::refuse_overwriting_remains(&repository, &snapshot, &scope, &versions)?;
     }
     let verdict = chosen.verdict(is_replay);
     let mut restore = FromStore {
@@ -194,6 +195,10 @@ struct FromStore {
 impl restore::older::Passes for FromStore {
     fn files(&mut self) -> &mut FileOptions {
         &mut self.args.files
+    }
+
+    fn format(&self) -> Format {
+        self.args.output.output
     }
 
     async fn restore_selected(&mut self, supplied: Vec<String>) -> Result<Option<Fault>> {

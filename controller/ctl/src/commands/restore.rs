@@ -83,6 +83,10 @@ impl older::Passes for ThroughControllers<'_> {
         &mut self.args.files
     }
 
+    fn format(&self) -> Format {
+        self.args.output.output
+    }
+
     async fn restore_selected(&mut self, supplied: Vec<String>) -> Result<Option<Fault>> {
         self.args.supplied = supplied;
         let shortfall = run_one(self.cluster, self.address.clone(), self.args).await;

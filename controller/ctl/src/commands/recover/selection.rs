@@ -5,7 +5,7 @@ use crate::{
     address::{Address, At, parse_at},
     cli::RecoverArgs,
 };
-use holdfast_client::latest::rollback_refusal;
+use holdfast_client::{latest::rollback_refusal, restore::OlderVersion};
 use holdfast_core::{
     ErrorKind, Fault, Result, SnapshotId, SourceRef, UnixMillis,
     fault::{conflict, invalid, not_found},
@@ -16,7 +16,7 @@ use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
     LostSnapshot, OfflineRepository, RecordsDefect, Snapshot,
     latest::{
-        End, Loss,
+        End, Loss, Scope,
         selection::{Flaw, Measure, Rule},
     },
 };
@@ -210,6 +210,35 @@ pub(super) async fn choose(
     };
     repository.read_tail_of(id).await?;
     Ok(Choice::Snapshot(Box::new(repository), chosen))
+}
+
+/// Refuses to overwrite the files that remain of a lost item with its last copy, as `restore` does.
+pub(super) fn refuse_overwriting_remains(
+    repository: &OfflineRepository,
+    snapshot: &Snapshot,
+    scope: &Scope,
+    versions: &[OlderVersion],
+) -> Result<()> {
+    let clear = &snapshot.root().clear;
+    let [version] = versions else {
+        return Ok(());
+    };
+    if clear.partial || !scope.is_within(&[version.item.as_str()]) {
+        return Ok(());
+    }
+    let mut losses = repository.losses_within(snapshot, scope).into_iter();
+    let Some(loss) = losses.find(|loss| loss.damage.is_some_and(|damage| damage.now.size().count > 0)) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "snapshot {} lacks {}",
+        clear.snapshot,
+        holdfast_core::escape(&loss.describe())
+    );
+    Err(rollback_refusal(&reason).with_hint(format!(
+        "add --only-missing, or name the snapshot {}",
+        version.snapshot
+    )))
 }
 
 fn measure_of(snapshot: &Snapshot) -> Measure {
