@@ -196,7 +196,7 @@ async fn open_in_store(mut repository: OfflineRepository, source: &SourceRef) ->
     ids.retain(|id| id.source == *source);
     let has_snapshots = repository.snapshots().iter().any(|found| found.source == *source);
     if ids.is_empty() && !has_snapshots {
-        return Err(not_found(format!("this store has no logs of {source}"))
+        return Err(not_found(format!("this store has no backups of {source}"))
             .with_hint("holdfastctl recover --from STORE --kit FILE --list"));
     }
     if has_snapshots {

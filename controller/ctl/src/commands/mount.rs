@@ -44,6 +44,11 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: MountArgs) -> Result<
             source: address.source.clone(),
         };
         let chosen = list.choose(&address)?;
+        list.warn_of_selection(address.at, chosen);
+        // A single snapshot is opened at once, which prints this warning.
+        if shows_all && let Some(warning) = list.repository.damage_warning(chosen) {
+            message!("warning: {warning}");
+        }
         serve(list, (!shows_all).then_some(chosen), args).await
     } else {
         let cluster = connect(config_dir).await?;
@@ -162,6 +167,24 @@ struct StoreSnapshots {
 }
 
 impl StoreSnapshots {
+    /// Prints the reasons for which `recover` would exit with 3 after selecting `chosen`.
+    fn warn_of_selection(&self, at: At, chosen: SnapshotId) {
+        let time = match at {
+            At::Snapshot(_) => return,
+            At::Time(time) => time,
+            At::Latest => UnixMillis::MAX,
+        };
+        if let Some(lost) = self.repository.lost_snapshot_after(chosen, time) {
+            message!("warning: using snapshot {chosen}, because {}", lost.describe());
+        }
+        if let Some(defect) = self.repository.records_defect(chosen) {
+            message!(
+                "warning: the findings about snapshot {chosen} are unknown: {}",
+                defect.describe()
+            );
+        }
+    }
+
     fn choose(&self, address: &Address) -> Result<SnapshotId> {
         let time = match address.at {
             At::Time(time) => time,

@@ -232,7 +232,9 @@ async fn restore_snapshot(
     if !chosen.is_named {
         gaps.refuse_damage()?;
     }
-    let shortfall = gaps.verdict().and_then(|()| chosen.check_losses(&losses)).err();
+    // The advice needs a controller, and the message already describes the gaps.
+    let verdict = gaps.verdict().map_err(|fault| Fault { hint: None, ..fault });
+    let shortfall = verdict.and_then(|()| chosen.check_losses(&losses)).err();
     let replay = stream_replay(args, repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
