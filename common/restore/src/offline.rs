@@ -281,9 +281,12 @@ impl OfflineRepository {
         &self.refused
     }
 
-    /// The newest files of catalog backups, if they cannot be used. No snapshot needs them.
+    /// The newest files of catalog backups, if they cannot be used and no other file has their records.
     pub fn damaged_catalog(&self) -> &[Refused] {
-        &self.damaged_catalog
+        match &self.inventory {
+            Some(inventory) if !inventory.lacks_changes => &[],
+            _ => &self.damaged_catalog,
+        }
     }
 
     /// Opens one snapshot. Pack directories are read later, as its blobs are requested.
