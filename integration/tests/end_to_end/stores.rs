@@ -6,6 +6,7 @@ mod garbage_collection;
 #[cfg(debug_assertions)]
 mod lost_data;
 mod offline_restore;
+mod offline_selection;
 pub(super) mod primary_bucket;
 #[cfg(debug_assertions)]
 mod replicas;
