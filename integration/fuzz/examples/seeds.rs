@@ -4,7 +4,6 @@
 
 #![forbid(unsafe_code)]
 
-use holdfast_engine::engine::{Keep, RecordCache};
 use holdfast_controller::{
     catalog::{
         Actor, Command, Proposal, dump, kv, model,
@@ -14,6 +13,7 @@ use holdfast_controller::{
     raft::frame,
 };
 use holdfast_core::{ChunkId, ClusterId, JobId, Name, PackId, SessionId, SnapshotId, StoreId, VaultId};
+use holdfast_engine::engine::{Keep, RecordCache};
 use holdfast_fuzz::in_memory_file;
 use holdfast_net::{
     Identity, Role,
@@ -209,7 +209,7 @@ fn records() -> Fallible {
         actor: Actor::Admin(name("alice")),
         on_behalf_of: None,
         trace: String::new(),
- audits_outcomes: false,
+        audits_outcomes: false,
         command: Command::Init { meta: meta() },
     };
     record(1, "init", &proposal)?;
@@ -228,7 +228,11 @@ fn records() -> Fallible {
         },
     )?;
     record(3, "applied", &Applied::default())?;
-    record(4, "log-id", &Some(LogId::new(LeaderId { term: 0, node_id: 0 }, 0)))?;
+    record(
+        4,
+        "log-id",
+        &Some(LogId::new(LeaderId { term: 0, node_id: 0 }, 0)),
+    )?;
     record(6, "meta", &meta())?;
     record(
         7,

@@ -3,8 +3,8 @@
 
 #![no_main]
 
-use holdfast_engine::engine::{Keep, RecordCache};
 use holdfast_core::ChunkId;
+use holdfast_engine::engine::{Keep, RecordCache};
 use holdfast_fuzz::in_memory_file;
 use libfuzzer_sys::fuzz_target;
 

@@ -5,8 +5,8 @@
 
 use holdfast_postgres::{
     BackupLabel, ConfigFiles, ConfigSyntax, ControlFile, FlatConfig, IncrementalFile, Lsn, PAGE_LEN,
-    RecoveryTarget, SegmentSize, SettingsFile, TablespaceMap, TargetScan, TimelineHistory, TimelineId,
-    WalSurvey,
+    PgVersion, RecoveryTarget, SegmentSize, SettingsFile, TablespaceMap, TargetScan, TimelineHistory,
+    TimelineId, WalSurvey,
 };
 use libfuzzer_sys::fuzz_target;
 use std::{
@@ -74,7 +74,9 @@ fuzz_target!(|bytes: &[u8]| {
     let segment = SegmentSize::MIN.segment_at(timeline, from);
     // A WAL survey must give the same result whether it gets the bytes at once or in small pieces.
     let [whole, in_pieces] = [usize::MAX, 37].map(|piece| {
-        let mut survey = WalSurvey::replayed_from(from).checking(None);
+        let mut survey = WalSurvey::replayed_from(from)
+            .checking(None)
+            .finding_unlogged(PgVersion::V15);
         survey.begin(segment);
         bytes
             .chunks(piece)

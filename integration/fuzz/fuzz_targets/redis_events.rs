@@ -2,8 +2,8 @@
 
 #![no_main]
 
-use holdfast_redis::flushes::FlushScan;
 use holdfast_job::event::EventId;
+use holdfast_redis::flushes::FlushScan;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -2,7 +2,7 @@
 
 use super::{Changes, FileOptions, RecoveryOptions, Resolved, directory, find_postgres_backup};
 use holdfast_core::{
-    Result,
+    ErrorKind, Fault, Result,
     fault::{conflict, invalid, io},
 };
 use holdfast_driver_postgres::restore::{
@@ -52,6 +52,8 @@ pub struct LocalOutcome {
     pub cluster: Option<v1::ClusterReport>,
     pub is_standby: bool,
     pub notes: Vec<Note>,
+    /// The data that the restored cluster lacks.
+    pub missing: Option<String>,
     /// The result of starting the server without its data. Set for a dry run that would start one.
     pub trial: Option<TrialReport>,
     /// The server, if an instant restore has already launched it.
@@ -59,8 +61,11 @@ pub struct LocalOutcome {
 }
 
 impl LocalOutcome {
-    /// Fails if a dry run has found that the server would not start.
-    pub fn check_start(&self) -> Result<()> {
+    /// Fails if the cluster lacks data, or if a dry run has found that the server would not start.
+    pub fn cluster_verdict(&self) -> Result<()> {
+        if let Some(missing) = &self.missing {
+            return Err(Fault::new(ErrorKind::Partial, missing.clone()));
+        }
         let trial = self.trial.iter();
         let problems = trial.flat_map(|trial| trial.problems.iter().cloned().chain(trial.conflict()));
         match problems.reduce(|all, next| format!("{all}. Also, {next}")) {
@@ -161,6 +166,7 @@ impl LocalRestore {
                 cluster: None,
                 is_standby: false,
                 notes: Vec::new(),
+                missing: None,
                 trial: None,
                 starting: None,
             });
@@ -210,6 +216,7 @@ impl LocalRestore {
                 .is_some_and(|recovery_path| recovery_path.recovery.mode == RecoveryMode::Standby),
             report: outcome.report,
             notes: outcome.notes,
+            missing: outcome.missing,
             trial,
             starting,
         })

@@ -9,3 +9,4 @@ pub(crate) mod pages;
 pub(crate) mod records;
 pub(crate) mod survey;
 pub(crate) mod unfinished;
+mod unlogged;

@@ -287,7 +287,7 @@ pub(super) async fn restore_locally(
         message!("{}", postgres::note_text(note));
     }
     crate::report::lines(&postgres::trial_lines(&outcome));
-    let start_outcome = outcome.check_start();
+    let cluster_verdict = outcome.cluster_verdict();
     let mut postgres_cluster = outcome.cluster.map(ClusterReportRow::from);
     if let Some(postgres_cluster) = &mut postgres_cluster {
         postgres_cluster.is_standby = outcome.is_standby;
@@ -314,5 +314,5 @@ pub(super) async fn restore_locally(
         postgres_cluster,
         format,
     )?;
-    start_outcome
+    cluster_verdict
 }

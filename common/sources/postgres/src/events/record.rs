@@ -5,11 +5,11 @@ use crate::version::{PAGE_LEN, PgVersion};
 use serde::{Deserialize, Serialize};
 
 /// The bits of a heap or transaction record's type that select the operation.
-pub(super) const OPERATION_MASK: u8 = 0x70;
-pub(super) const COMMIT: u8 = 0x00;
-pub(super) const ABORT: u8 = 0x20;
-pub(super) const COMMIT_PREPARED: u8 = 0x30;
-pub(super) const ABORT_PREPARED: u8 = 0x40;
+pub(crate) const OPERATION_MASK: u8 = 0x70;
+pub(crate) const COMMIT: u8 = 0x00;
+pub(crate) const ABORT: u8 = 0x20;
+pub(crate) const COMMIT_PREPARED: u8 = 0x30;
+pub(crate) const ABORT_PREPARED: u8 = 0x40;
 
 const HEADER_LEN: usize = 24;
 const BLOCK_ID_MAX: u8 = 32;
@@ -141,17 +141,17 @@ fn block_header<'r>(
 
 /// The main data of a commit or abort record.
 #[derive(Debug, Default)]
-pub(super) struct TransactionEnd {
+pub(crate) struct TransactionEnd {
     /// The ID of a prepared transaction. Its record is written by another session.
     pub(super) prepared_xid: Option<u32>,
     /// The subtransactions that were not rolled back earlier.
     pub(super) children: Vec<u32>,
     /// The files that are deleted with this record.
-    pub(super) deleted_files: Vec<FileId>,
+    pub(crate) deleted_files: Vec<FileId>,
 }
 
 impl TransactionEnd {
-    pub(super) fn parse(info: u8, main: &[u8], version: PgVersion) -> Option<Self> {
+    pub(crate) fn parse(info: u8, main: &[u8], version: PgVersion) -> Option<Self> {
         const HAS_FLAGS: u8 = 0x80;
         const DATABASE: u32 = 1;
         const CHILDREN: u32 = 1 << 1;

@@ -1,4 +1,4 @@
-//! Scans WAL before replay for corruption, new tablespaces, raised limits, and the first and last commit.
+//! Scans WAL before replay for corruption, new tablespaces and unlogged tables, raised limits, and commits.
 //!
 //! When a server replays `CREATE TABLESPACE`, it creates and fills the directory named in the record, whatever that
 //! directory contains. On the host that produced the WAL, this is the original server's own directory. A caller that
@@ -7,10 +7,12 @@
 use crate::{
     control_file::StandbyLimits,
     segment::Segment,
+    version::PgVersion,
     wal::{
         check::{WalBreak, WalCheck},
         pages::Pages,
         records::{PARAMETER_CHANGE, Record, RecordKind, Records, TRANSACTIONS, u32_at},
+        unlogged::UnloggedFiles,
     },
 };
 use holdfast_core::UnixMillis;
@@ -62,6 +64,8 @@ pub struct WalSurvey {
     /// Whether the first replayed record points to the preceding record. `None` until that record has been seen.
     is_chained: Option<bool>,
     tablespaces: Vec<MadeTablespace>,
+    /// Set by `finding_unlogged`.
+    unlogged: Option<UnloggedFiles>,
     limits: Option<StandbyLimits>,
     /// The first and the last commit.
     commits: Option<(Commit, Commit)>,
@@ -92,6 +96,20 @@ impl WalSurvey {
             check: Some(WalCheck::new(self.from, until)),
             ..self
         }
+    }
+
+    /// Also searches for new unlogged relations.
+    #[must_use]
+    pub fn finding_unlogged(self, version: PgVersion) -> Self {
+        Self {
+            unlogged: Some(UnloggedFiles::new(version)),
+            ..self
+        }
+    }
+
+    /// Whether the WAL creates an unlogged relation and does not drop it, if that search is enabled.
+    pub fn leaves_unlogged(&self) -> bool {
+        self.unlogged.as_ref().is_some_and(UnloggedFiles::remain)
     }
 
     /// Returns where replay would end early, if checking is enabled.
@@ -140,7 +158,11 @@ impl WalSurvey {
 
     /// Scans one page. Returns `false` if no WAL follows in this segment.
     fn scan_page(&mut self, page: &[u8], position: u64) -> bool {
+        let finds_unlogged = self.unlogged.is_some();
         let capture_len = |kind| match kind {
+            kind if finds_unlogged && UnloggedFiles::capture_len(kind) > 0 => {
+                UnloggedFiles::capture_len(kind)
+            }
             CREATE_TABLESPACE => TABLESPACE_CAPTURE_LEN,
             kind if kind == PARAMETER_CHANGE || is_commit(kind) => SHORT_CAPTURE_LEN,
             _ => 0,
@@ -173,6 +195,9 @@ impl WalSurvey {
         }
         self.is_chained
             .get_or_insert_with(|| record.previous() == previous);
+        if let Some(unlogged) = &mut self.unlogged {
+            unlogged.add(record);
+        }
         match record.kind() {
             Some(CREATE_TABLESPACE) => self.tablespaces.push(parse_tablespace(record)),
             Some(PARAMETER_CHANGE) => {

@@ -59,7 +59,7 @@ impl Description {
         let outcome = match cluster {
             Some(cluster) => {
                 postgres_report::describe(cluster, report.problems.count, is_dry_run, &mut messages)
-                    .and_then(|()| local.check_start())
+                    .and_then(|()| local.cluster_verdict())
             }
             None => report::outcome(&report.problems),
         };

@@ -118,7 +118,7 @@ pub(super) fn describe_cluster(
             job.agent
         ));
     }
-    outcome
+    outcome.and_then(|()| job::outcome(job))
 }
 
 /// Returns notes on the differences between the restored files and the snapshot.

@@ -6,6 +6,7 @@ use holdfast_integration::harness::{
     exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
     redis, restored_root, stdout_of,
 };
+use holdfast_integration::wait;
 use std::{fs, os::unix::fs::symlink, path::Path};
 
 impl Host {
@@ -116,6 +117,35 @@ fn unlogged_tables_are_a_gap_until_that_is_accepted() {
     let _ = host.protect(&format!("{line} --omit-unlogged")).ok();
     assert_eq!(host.state_of("db1/postgres"), "protected");
     let _ = restore("second").ok();
+}
+
+#[test]
+fn a_restore_is_partial_if_a_table_became_unlogged_after_the_backup() {
+    let host = Host::join("");
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.start();
+    server.execute("CREATE TABLE products AS SELECT 1 AS i");
+    let _ = host.protect(&selector(&server)).ok();
+    let steps = [
+        (
+            "CREATE UNLOGGED TABLE staging (i int PRIMARY KEY); DROP TABLE staging",
+            0,
+        ),
+        (
+            "BEGIN; CREATE UNLOGGED TABLE undone (); ROLLBACK; CREATE TABLE logged ()",
+            0,
+        ),
+        ("ALTER TABLE products SET UNLOGGED", PARTIAL),
+        ("ALTER TABLE products SET LOGGED", 0),
+    ];
+    for (number, (statements, code)) in steps.into_iter().enumerate() {
+        server.execute(statements);
+        let end = server.query("SELECT pg_current_wal_flush_lsn()");
+        let is_stored = format!("SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= '{end}'");
+        wait::until("the WAL", || (server.number(&is_stored) > 0).then_some(()));
+        let to = host.base.path().join(format!("copy{number}"));
+        let _ = (host.ctl(&format!("restore db1/postgres --to {}", to.display()))).expect_code(code);
+    }
 }
 
 #[test]

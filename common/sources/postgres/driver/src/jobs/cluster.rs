@@ -70,7 +70,7 @@ pub async fn run(
         (restore(context, &opened, &backup, request).await?, None)
     };
     let mut report = truncate_lists(restored.told(&backup));
-    let mut result = completed_result(describe_incomplete(&restored, &backup));
+    let mut result = completed_result(describe_incomplete(&restored, &backup).or(restored.missing.clone()));
     let mut socket_note = None;
     if restored.complete && spec.start {
         match start(context, server, launched, is_instant).await {

@@ -75,6 +75,8 @@ pub struct PostgresReport {
     pub notes: Vec<Note>,
     /// When the last transaction that the server replays was committed, if that is certain.
     pub last_commit_at: Option<UnixMillis>,
+    /// The data that a server that starts from the directory lacks. The restore is then partial.
+    pub missing: Option<String>,
     /// The size of the files that an instant restore fetches after the server has started.
     pub deferred_bytes: u64,
 }
@@ -172,6 +174,7 @@ pub(super) fn run_deferring(
         made_elsewhere: outcome.external_tablespaces,
         notes,
         last_commit_at: outcome.last_commit_at,
+        missing: outcome.missing,
         deferred_bytes: defer::total_bytes(&deferred),
     })
 }
@@ -207,6 +210,7 @@ struct WriteOutcome {
     old_wal_dir: Option<PathBuf>,
     external_tablespaces: Vec<MadeTablespace>,
     last_commit_at: Option<UnixMillis>,
+    missing: Option<String>,
     limits: Option<StandbyLimits>,
 }
 
@@ -304,6 +308,7 @@ impl ClusterRestore<'_> {
         if outcome.is_startable || first_late.is_none() {
             outcome.last_commit_at = loss::last_commit_at(&survey, &backup.manifest, self.recovery_path);
             outcome.is_wal_intact = survey.wal_break().is_none();
+            outcome.missing = loss::missing_rows(&survey);
         }
         outcome.external_tablespaces = wal_tablespaces::external_tablespaces(&survey).cloned().collect();
         Ok(outcome)

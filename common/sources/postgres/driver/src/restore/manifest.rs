@@ -44,6 +44,8 @@ pub struct Manifest {
     pub damaged_count: u64,
     /// The number of files that are missing because they could not be read. `None` for older backups.
     pub unreadable_count: Option<u64>,
+    /// Whether the administrator has accepted that unlogged tables are restored empty.
+    pub omits_unlogged: bool,
 }
 
 /// A tablespace at the time of the backup.
@@ -92,6 +94,8 @@ struct RawManifest {
     #[serde(default)]
     damaged_count: u64,
     unreadable_count: Option<u64>,
+    #[serde(default)]
+    omits_unlogged: bool,
 }
 
 impl Manifest {
@@ -137,6 +141,7 @@ impl TryFrom<RawManifest> for Manifest {
             damaged,
             damaged_count,
             unreadable_count,
+            omits_unlogged,
         } = raw;
         let bad = |error| PostgresError::file("backup.json", error);
         if tablespaces.len() > TABLESPACES_MAX {
@@ -183,6 +188,7 @@ impl TryFrom<RawManifest> for Manifest {
             damaged_count: damaged_count.max(damaged.len() as u64),
             damaged,
             unreadable_count,
+            omits_unlogged,
         })
     }
 }

@@ -9,6 +9,7 @@ impl PostgresReport {
         let Self {
             report: _,
             notes: _,
+            missing: _,
             made_elsewhere: _,
             complete,
             plan,

@@ -60,6 +60,8 @@ pub struct BackupContext {
     pub run: String,
     pub label: String,
     pub fast_checkpoint: bool,
+    /// Whether the administrator has accepted that unlogged tables are restored empty.
+    pub omits_unlogged: bool,
     pub cancel: Arc<AtomicBool>,
     pub stats: Arc<Stats>,
 }
@@ -436,6 +438,7 @@ fn stage(
         damaged_count,
         unreadable_count,
         data_directory: backup.server.data_directory.display().to_string(),
+        omits_unlogged: request.omits_unlogged,
     };
     let manifest = manifest.to_json(backup.decision.as_ref().map(|decision| decision.reading))?;
     let mut files: Vec<(&str, &[u8])> = vec![

@@ -64,7 +64,6 @@ impl SourceKind for Postgres {
         let hosts = hosts_of(context, source, &self.0)?;
         let host = hosts.primary().await?;
         let request = backup_request(context, source, &self.0, host)?;
-        let omits_unlogged = host.section.omit_unlogged;
         let server = backup::identify_server(&request)
             .await
             .map_err(|error| explain_outage(context, source, error))?;
@@ -85,7 +84,6 @@ impl SourceKind for Postgres {
             request,
             server,
             resources: None,
-            omits_unlogged,
             is_streamed_member: !self.0.members.is_empty() && !self.0.streaming.is_empty(),
         }))
     }
@@ -186,6 +184,7 @@ fn backup_request(
         run: format!("{}_{}", hex::encode(context.job.as_bytes()), context.attempt),
         label: format!("holdfast {source}"),
         fast_checkpoint: spec.fast_checkpoint,
+        omits_unlogged: host.section.omit_unlogged,
         cancel: Arc::clone(&context.cancel),
         stats: Arc::clone(&context.stats),
     })
@@ -204,8 +203,6 @@ struct PostgresCapture {
     warnings: Vec<String>,
     options: Options,
     is_streamed_member: bool,
-    /// Whether the administrator has accepted that unlogged tables are restored empty.
-    omits_unlogged: bool,
 }
 
 #[async_trait]
@@ -249,7 +246,7 @@ impl Capture for PostgresCapture {
             self.resources = Some(held);
             (outcome, decision)
         };
-        if let Some(decision) = decision.as_ref().filter(|_| !self.omits_unlogged) {
+        if let Some(decision) = decision.as_ref().filter(|_| !self.request.omits_unlogged) {
             let databases = decision.plan.unlogged_databases.lock().clone();
             outcome
                 .gaps

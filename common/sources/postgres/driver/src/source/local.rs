@@ -40,6 +40,7 @@ impl BackupRequest {
             run: self.run.clone(),
             label: self.label.clone(),
             fast_checkpoint: self.fast_checkpoint,
+            omits_unlogged: false,
             cancel: Arc::clone(&self.cancel),
             stats: Arc::clone(&self.stats),
         }

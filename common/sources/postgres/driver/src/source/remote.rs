@@ -43,6 +43,7 @@ pub async fn obstacles(section: &ClusterConfig, source: &SourceRef) -> Result<Ve
             run: format!("protect_{}", std::process::id()),
             label: String::new(),
             fast_checkpoint: false,
+            omits_unlogged: false,
             cancel: Arc::default(),
             stats: Arc::default(),
         };

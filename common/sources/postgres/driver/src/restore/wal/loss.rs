@@ -12,7 +12,7 @@ use crate::restore::{
     Manifest, Note, Plan, RecoverTo, RecoveryPath, Request, WAL, error::PostgresError, files,
 };
 use holdfast_core::{Code, UnixMillis};
-use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentSize, WalSurvey};
+use holdfast_postgres::{Lsn, PgVersion, RecoveryMode, RecoveryTarget, Segment, SegmentSize, WalSurvey};
 use holdfast_restore::{BlobOpener, Result, Snapshot};
 use std::{
     collections::BTreeSet,
@@ -53,10 +53,19 @@ pub(crate) fn refuse_loss(
 
 /// Creates a survey whose range is the WAL that a server replays: the backup's own, and then the recovery path.
 fn new_survey(manifest: &Manifest, recovery_path: Option<&RecoveryPath>) -> WalSurvey {
-    let survey = WalSurvey::replayed_from(manifest.start_lsn);
+    let mut survey = WalSurvey::replayed_from(manifest.start_lsn);
     let Some(recovery_path) = recovery_path else {
         return survey.checking(manifest.stop_lsn.checked_sub(1));
     };
+    // Only the server knows where the other targets are, and a standby cannot read unlogged tables.
+    let recovery = &recovery_path.recovery;
+    if matches!(recovery.target, RecoveryTarget::Latest | RecoveryTarget::Lsn(_))
+        && recovery.mode != RecoveryMode::Standby
+        && !manifest.omits_unlogged
+        && let Ok(version) = PgVersion::from_server_version_num(manifest.version.saturating_mul(10_000))
+    {
+        survey = survey.finding_unlogged(version);
+    }
     // If replay must stop within the last segment, neither limit may exceed the last byte before that point.
     let last_byte = recovery_path
         .partial_segment
@@ -65,6 +74,15 @@ fn new_survey(manifest: &Manifest, recovery_path: Option<&RecoveryPath>) -> WalS
     survey
         .until(clamp(recovery_path.until))
         .checking(clamp(recovery_path.needed_until))
+}
+
+/// Describes the data that replay does not bring back, although the snapshot records no gap for it.
+pub(crate) fn missing_rows(survey: &WalSurvey) -> Option<String> {
+    survey.leaves_unlogged().then(|| {
+        "tables or sequences became unlogged after the backup began, and recovery leaves them empty; list them with: \
+         SELECT oid::regclass FROM pg_class WHERE relpersistence = 'u'"
+            .to_owned()
+    })
 }
 
 /// The time of the survey's last commit, unless replay might end before that commit.

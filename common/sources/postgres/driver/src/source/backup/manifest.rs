@@ -51,6 +51,8 @@ pub struct Manifest {
     pub unreadable_count: u64,
     /// The server's data directory. Older backups lack this field.
     pub data_directory: String,
+    /// The value of `omit_unlogged`. Older backups lack this field.
+    pub omits_unlogged: bool,
 }
 
 impl Manifest {

@@ -78,6 +78,7 @@ struct Description {
     /// A warning about a standby that may be stale.
     staleness: Option<String>,
     started_at_ms: u64,
+    omits_unlogged: bool,
 }
 
 /// What the receiver of a started backup needs to know.
@@ -320,6 +321,7 @@ async fn describe(request: &BackupContext) -> Result<Description> {
         external_config,
         staleness,
         started_at_ms,
+        omits_unlogged: request.omits_unlogged,
     })
 }
 
@@ -373,6 +375,7 @@ fn receive(streams: &mut StreamWriter<'_>, backup: &mut BaseBackup, transfer: &T
         damaged_count,
         unreadable_count: 0,
         data_directory: server.data_directory.display().to_string(),
+        omits_unlogged: description.omits_unlogged,
     };
     let mut described = description.external_config.clone();
     described.insert("backup.json", manifest.to_json(Some(transfer.reading))?);
