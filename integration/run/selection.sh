@@ -63,7 +63,7 @@ readonly MINIO_TESTS=(
     location_test::minio_ released_data::release_76dcaf09_
     controllers::shop:: primary_bucket::direct:: primary_bucket::minio_ replicas::accounts::s3_accepts_
     replicas::encryption::minio_ replicas::locks::lock_for_ replicas::locks::locks_that_ sources::bucket::
-    sources::contract::bucket:: units::first_day_ units::lost_controller_
+    sources::contract::bucket:: sources::verdicts::bucket:: units::first_day_ units::lost_controller_
 )
 
 # Prints the nextest filter that selects the tests of holdfast-integration in the quick tier.

@@ -11,28 +11,28 @@ agent/src/discovery agent/src/protect: sources/protect mounts/discovery
 agent/src/restore common/engine/src/restore_job common/engine/src/test_restore: files monitoring/test_restores postgres/agent_restore postgres/test_restore recovery/plan_restores
 common/client/ common/job/ controller/ctl/: interfaces recovery
 common/core/ common/kind/ common/sources/ common/version/: interfaces sources/contract sources/example
-common/fs/ common/restore/ common/sources/files/: files stores/offline_restore mounts
+common/fs/ common/restore/ common/sources/files/: files sources/verdicts/files stores/offline_restore mounts
 common/net/ proto/: faults interfaces security released_data
 common/notify/ deploy/monitoring/: monitoring
 common/policy/ controller/src/policies controller/src/retention controller/src/scheduling: jobs streams/retention
 common/recovery/ controller/src/recovery controller/ctl/src/commands/plan: recovery controllers/recovery_plans
 common/repo/: files stores streams released_data
-common/sources/bucket/: sources/bucket sources/contract/bucket
-common/sources/command/: sources/commands sources/contract/command
-common/sources/dump/: postgres/continuous postgres/dump sources/contract/postgres_dump sources/protect/remote
-common/sources/git/: sources/git sources/contract/git
+common/sources/bucket/: sources/bucket sources/contract/bucket sources/verdicts/bucket
+common/sources/command/: sources/commands sources/contract/command sources/verdicts/command
+common/sources/dump/: postgres/continuous postgres/dump sources/contract/postgres_dump sources/verdicts/postgres_dump sources/protect/remote
+common/sources/git/: sources/git sources/contract/git sources/verdicts/git
 common/sources/kubernetes/: sources/kubernetes
 common/sources/logs/: sources/logs
-common/sources/postgres/: postgres recovery/events recovery/undo sources/protect
+common/sources/postgres/: postgres recovery/events recovery/undo sources/protect sources/verdicts/postgres
 common/sources/postgres/driver/src/jobs: monitoring/test_restores postgres recovery
-common/sources/redis/: sources/redis sources/contract/redis sources/protect/redis recovery/undo/redis
-common/sources/volumes/: sources/volumes
+common/sources/redis/: sources/redis sources/contract/redis sources/verdicts/redis sources/protect/redis recovery/undo/redis
+common/sources/volumes/: sources/volumes sources/verdicts/volumes
 common/store/ controller/src/storage controller/ctl/src/commands/stores: stores controllers/bucket
 controller/: controllers faults jobs security released_data
 controller/ctl/src/commands/access controller/src/secrets: security
 controller/ctl/src/commands/cluster controller/src/cluster: controllers
-controller/ctl/src/commands/recover controller/ctl/src/commands/export: stores released_data
-controller/ctl/src/commands/restore: files postgres recovery
+controller/ctl/src/commands/recover controller/ctl/src/commands/export: stores released_data sources/verdicts
+controller/ctl/src/commands/restore: files postgres recovery sources/verdicts
 controller/ctl/src/commands/status controller/src/anomalies controller/src/health: monitoring
 agent/src/restore/undo controller/ctl/src/commands/undo controller/ctl/src/commands/events: recovery/events recovery/undo
 controller/ctl/src/console: interfaces/console

@@ -1,6 +1,7 @@
 //! An agent for PostgreSQL dumps, and the comparison of dumped databases.
 
 use super::{Cluster, Output, Server};
+use std::{fs, path::Path};
 
 impl Cluster {
     /// Starts an agent with these `agent.toml` sections and a scratch directory.
@@ -20,5 +21,19 @@ impl Server {
             .filter(|line| !line.contains("restrict "))
             .flat_map(|line| [line, "\n"])
             .collect()
+    }
+
+    /// Loads an archive of `pg_dump` into a temporary database, and runs a query there.
+    pub fn query_archive(&self, archive: &Path, query: &str) -> String {
+        self.execute("CREATE DATABASE restored");
+        // The server's user may be unable to read the archive, so copy it to a directory that it can read.
+        let copy = self.socket_dir().join("archive");
+        fs::write(&copy, fs::read(archive).expect("an archive")).expect("a copy of the archive");
+        let mut command = self.client("pg_restore");
+        command.args(["--exit-on-error", "--dbname=restored"]).arg(copy);
+        let _ = Output::of(command).ok();
+        let result = self.query_in("restored", query);
+        self.execute("DROP DATABASE restored");
+        result
     }
 }

@@ -378,6 +378,15 @@ impl Server {
         Output::of(command).ok().text().trim().to_owned()
     }
 
+    /// Waits until this standby has replayed all WAL that `primary` has flushed.
+    pub fn wait_for_replay_of(&self, primary: &Self) {
+        let end = primary.query("SELECT pg_current_wal_flush_lsn()");
+        let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+        wait::until("the standby to replay", || {
+            (self.query(&has_replayed) == "t").then_some(())
+        });
+    }
+
     /// Starts a session that runs statements and then keeps their transaction open until [`Self::end_held_sessions`].
     pub fn hold(&self, database: &str, statements: &str) -> Process {
         let mut command = self.client("psql");

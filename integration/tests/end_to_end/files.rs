@@ -1,7 +1,7 @@
 //! Backups and restores of file sources.
 
 mod atomic_replacement;
-mod live_data;
+pub(crate) mod live_data;
 mod long_listing;
 mod metadata;
 mod mount;

@@ -9,4 +9,5 @@ pub(super) mod kubernetes;
 mod logs;
 mod protect;
 pub(super) mod redis;
+pub(super) mod verdicts;
 pub(super) mod volumes;

@@ -74,7 +74,7 @@ impl Bank {
     }
 }
 
-fn sql(database: &Path, statements: &str) -> String {
+pub(crate) fn sql(database: &Path, statements: &str) -> String {
     stdout_of(Command::new("sqlite3").arg(database).arg(statements))
 }
 
@@ -96,7 +96,7 @@ fn side_files(database: &Path) -> Vec<&'static str> {
 }
 
 /// Starts a cluster whose agent may read the returned directory.
-fn setup() -> (Cluster, PathBuf) {
+pub(crate) fn setup() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start();
     cluster.add_agent_with("web1", Some("agent-restores/app"), "");
     let root = cluster.dir().join("agent-restores/app");

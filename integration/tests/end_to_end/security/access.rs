@@ -4,7 +4,7 @@ mod approvals;
 mod matrix;
 mod reads;
 mod refusals;
-mod registration;
+pub(crate) mod registration;
 mod takeover;
 mod tenants;
 mod users;

@@ -137,7 +137,7 @@ impl Media {
     }
 }
 
-fn setup(server: ObjectServer) -> (Cluster, Media) {
+pub(super) fn setup(server: ObjectServer) -> (Cluster, Media) {
     let mut cluster = Cluster::start();
     let media = Media::start(&mut cluster, server);
     apply(&cluster, "{}");

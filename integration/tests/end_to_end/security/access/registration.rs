@@ -10,18 +10,8 @@ use tonic::Code;
 
 #[test]
 fn a_host_can_only_add_protection() {
-    let (cluster, runtime) = (start(Options::default()), Runtime::new().unwrap());
-    let files = entries(&cluster.agent("own").state_dir.join("identity"));
-    let identity = files
-        .iter()
-        .find_map(|path| TlsIdentity::load(path).ok())
-        .unwrap();
-    let client = RegistrationServiceClient::new(runtime.block_on(connect_with(
-        &cluster,
-        cluster.address(),
-        &identity,
-    )));
-    let host = Host { client, runtime };
+    let cluster = start(Options::default());
+    let host = connect(&cluster, "own");
     let before = own_source(&cluster);
     let root = before["document"]["files"]["roots"][0].as_str().unwrap();
 
@@ -29,6 +19,25 @@ fn a_host_can_only_add_protection() {
     existing_source_is_not_changed(&cluster, &host, root);
     documents_equal_those_of_apply(&cluster, &host);
     unused_source_is_withdrawn(&cluster, &host);
+}
+
+/// Makes the request with which `protect --undo` withdraws a source, for a source of any kind.
+pub(crate) fn withdraw_as_agent(cluster: &Cluster, source: &str) {
+    let (agent, name) = source.split_once('/').unwrap();
+    let _ = cluster.ctl(["agent", "allow-protect", agent]).ok();
+    assert_eq!(withdraw(&connect(cluster, agent), name), Ok(true));
+}
+
+fn connect(cluster: &Cluster, agent: &str) -> Host {
+    let runtime = Runtime::new().unwrap();
+    let files = entries(&cluster.agent(agent).state_dir.join("identity"));
+    let identity = files
+        .iter()
+        .find_map(|path| TlsIdentity::load(path).ok())
+        .unwrap();
+    let connection = runtime.block_on(connect_with(cluster, cluster.address(), &identity));
+    let client = RegistrationServiceClient::new(connection);
+    Host { client, runtime }
 }
 
 fn registration_needs_permission_and_valid_input(cluster: &Cluster, host: &Host) {

@@ -3,7 +3,7 @@
 use super::Fixture;
 use crate::postgres::dump::{SOURCE, back_up_blocked};
 use holdfast_integration::harness::{Cluster, Output, Server};
-use std::{fs::File, path::Path};
+use std::path::Path;
 
 const DIGEST: &str = "SELECT md5(string_agg(value, '' ORDER BY id)) FROM data";
 
@@ -14,7 +14,7 @@ fn postgres_dumps_meet_the_contract() {
 
 struct Dump {
     server: Server,
-    base: tempfile::TempDir,
+    _base: tempfile::TempDir,
 }
 
 impl Fixture for Dump {
@@ -30,7 +30,7 @@ impl Fixture for Dump {
             "db1",
             &format!("[postgres_dump.main]\nconnection = '{connection}'"),
         );
-        Self { server, base }
+        Self { server, _base: base }
     }
 
     fn settings(&self) -> String {
@@ -51,16 +51,7 @@ impl Fixture for Dump {
     }
 
     fn digest_of(&self, dir: &Path) -> String {
-        self.server.execute("CREATE DATABASE restored");
-        // The server's user cannot read the restored file, so copy it to a directory that it can read.
-        let copy = self.base.path().join("archive");
-        let mut archive = File::open(dir.join("postgres-dump/postgres.dump")).unwrap();
-        std::io::copy(&mut archive, &mut File::create(&copy).unwrap()).unwrap();
-        let mut command = self.server.client("pg_restore");
-        command.args(["--exit-on-error", "--dbname=restored"]).arg(copy);
-        let _ = Output::of(command).ok();
-        let digest = self.server.query_in("restored", DIGEST);
-        self.server.execute("DROP DATABASE restored");
-        digest
+        self.server
+            .query_archive(&dir.join("postgres-dump/postgres.dump"), DIGEST)
     }
 }

@@ -104,6 +104,10 @@ impl Mock {
         (engine.quirk, engine.state) = (Some(quirk), "running");
     }
 
+    pub fn clear_quirk(&self) {
+        self.engine.lock().unwrap().quirk = None;
+    }
+
     pub fn take_calls(&self) -> Vec<String> {
         std::mem::take(&mut self.engine.lock().unwrap().calls)
     }
