@@ -14,7 +14,7 @@ mod wal_bound;
 use holdfast_integration::{
     harness::{
         Cluster, Options, Output, Server,
-        exit_code::NOT_FOUND,
+        exit_code::{NOT_FOUND, PARTIAL},
         managed::{ADMIN, BACKUP, DATABASE, Flavor, Managed},
     },
     wait,
@@ -127,7 +127,8 @@ impl Protected {
             wait::pause_for(Duration::from_millis(200));
             let output = self.dry_run(time);
             refusal = output.stderr;
-            (output.code == 0).then_some(())
+            // A time is recoverable even if some tables are outdated.
+            [0, PARTIAL].contains(&output.code).then_some(())
         });
         found.ok_or(refusal)
     }

@@ -330,6 +330,14 @@ fn old_names_lead_to_the_successors(hosts: &Hosts, group: &str, files: &Path, la
         0,
         &[&format!("{last}/uploads replaced h0/uploads")],
     );
+    let offline = |arguments: &str| crate::sources::verdicts::recover(&hosts.cluster, arguments);
+    assert_says(
+        offline("h0/uploads --to offline"),
+        CONFLICT,
+        &[&format!("recover {last}/uploads instead")],
+    );
+    let _ = offline("h0/uploads --at now --to offline").ok();
+    let _ = offline(&format!("{last}/uploads --to offline-successor")).ok();
 }
 
 #[test]

@@ -89,6 +89,7 @@ fn redis_is_recovered_to_a_local_time() {
 
     choose_time_zone(&mut console);
     each_target_is_restored_to_a_directory(&cluster, &console, &copy, &time);
+    relative_times_are_in_the_zone_of_the_form(&console, &copy, &time);
     keys_are_restored_into_the_server(&console, &server, &time);
     original_location_requires_a_stopped_server(&cluster, &console, server, &data, &copy, &time);
 }
@@ -146,6 +147,37 @@ fn each_target_is_restored_to_a_directory(cluster: &Cluster, console: &Console, 
         run_command(cluster, &result);
         assert_eq!(take_copy().as_deref(), expected);
     }
+}
+
+fn relative_times_are_in_the_zone_of_the_form(console: &Console, copy: &Path, time: &str) {
+    let form = redis_form(console, "");
+    let submit = |at: &str, zone: &str| {
+        console.submit(
+            &form,
+            &[
+                ("to", path_str(copy)),
+                ("until", "time"),
+                ("at", at),
+                ("zone", zone),
+            ],
+        )
+    };
+    // This time is valid, but precedes the first snapshot.
+    let _ = submit("yesterday 14:00", ZONE)
+        .expect(404)
+        .shows(&["no complete snapshot"]);
+
+    // Choose a zone in which the day does not end during the test.
+    let instant: jiff::Timestamp = format!("{time}+05:30").parse().unwrap();
+    let local = |zone: &str| instant.to_zoned_datetime(jiff::tz::TimeZone::get(zone).unwrap());
+    let zone = if local(ZONE).hour() < 23 {
+        ZONE
+    } else {
+        "America/Lima"
+    };
+    let today = submit(&format!("today {}", local(zone).time()), zone);
+    let (to_the_second, _) = time.split_once('.').unwrap();
+    let _ = console.follow(today).shows(&[to_the_second]);
 }
 
 fn keys_are_restored_into_the_server(console: &Console, server: &redis::Server, time: &str) {

@@ -129,7 +129,7 @@ impl Trial {
             self.reported.insert((time("from"), time("to")));
         }
         if let Some(point) = self.points.last_mut() {
-            point.is_promised |= self.world.dry_run(&point.time).code == 0;
+            point.is_promised |= [0, PARTIAL].contains(&self.world.dry_run(&point.time).code);
         }
     }
 

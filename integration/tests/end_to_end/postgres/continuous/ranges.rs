@@ -4,6 +4,7 @@ use super::{AGENT, NOT_RECOVERABLE, Protected, SOURCE, contents, options};
 use holdfast_integration::{
     harness::{
         Cluster,
+        exit_code::PARTIAL,
         managed::{DATABASE, Flavor, Managed},
         stdout_of,
     },
@@ -89,12 +90,11 @@ fn a_change_that_cannot_be_replayed_affects_only_its_table() {
     db.sql(&format!("UPDATE visits SET page = 3; INSERT INTO counts VALUES (2); INSERT INTO orders (note) VALUES ({LARGE_TEXT})"));
     let time = db.now();
     protected.wait_recoverable(&time);
-    let restore = protected.restore_as("partial", &["--at", &time]);
-    assert_eq!(
-        restore.code,
-        holdfast_integration::harness::exit_code::PARTIAL,
-        "{restore:?}"
-    );
+    let restore = |options: &[&str]| protected.restore_as("partial", &[&["--at", &time], options].concat());
+    let _ = restore(&["--dry-run"]).expect_code(PARTIAL);
+    let _ = restore(&["--dry-run", "--accept-loss"]).ok();
+    let _ = protected.dry_run(&time).expect_code(PARTIAL);
+    let restore = restore(&[]).expect_code(PARTIAL);
     let status = protected.cluster.ctl(["status", "-o", "json"]);
     for report in [restore, status].map(|output| output.text() + &output.stderr) {
         assert!(

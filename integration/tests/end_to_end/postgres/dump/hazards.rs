@@ -75,8 +75,17 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
     assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "snapshots are partial");
     assert_reports(cluster.backup(SOURCE), PARTIAL, "accepts no connections");
 
-    standby.execute("SELECT pg_wal_replay_pause()");
     apply(cluster, "instance: standby, databases: [postgres]");
+    server.execute("CREATE UNLOGGED TABLE cache AS SELECT 1 AS n");
+    standby.wait_for_replay_of(server);
+    assert_reports(cluster.backup(SOURCE), FINDINGS, r#""public"."cache""#);
+    let newest = cluster.snapshots(SOURCE).remove(0);
+    let described = cluster.ctl(["describe", "snapshots", &newest, "-o", "json"]);
+    assert_eq!(described.ok().rows()[0]["gaps"][0]["cause"], "unlogged-tables");
+    server.execute("DROP TABLE cache");
+    standby.wait_for_replay_of(server);
+
+    standby.execute("SELECT pg_wal_replay_pause()");
     assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "paused its replay");
     assert_reports(cluster.backup(SOURCE), FINDINGS, "may lack recent changes");
 }

@@ -1,6 +1,7 @@
 //! Sources whose data moves, is upgraded, is paused or ends, and what their verdicts and restores say afterwards.
 
 use super::{Host, postgres::selector};
+use crate::sources::{redis::assert_reports, verdicts::recover};
 use holdfast_integration::harness::{
     Output, Server,
     exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
@@ -85,6 +86,12 @@ fn a_paused_source_keeps_its_retention_and_an_ended_one_needs_a_time() {
     ));
     let _ = host.ctl("plan check p").expect_code(FINDINGS);
     let _ = host.ctl("restore db1/files --at now --to back").ok();
+
+    let offline = |arguments: &str| recover(&host.cluster, arguments);
+    assert_reports(offline("db1/files --to by-time"), CONFLICT, "has ended");
+    let _ = offline("db1/files --at now --to by-time").ok();
+    let snapshot = host.cluster.snapshots("db1/files").remove(0);
+    let _ = offline(&format!("{snapshot} --to by-id")).ok();
 }
 
 #[test]
@@ -145,6 +152,31 @@ fn a_restore_is_partial_if_a_table_became_unlogged_after_the_backup() {
         wait::until("the WAL", || (server.number(&is_stored) > 0).then_some(()));
         let to = host.base.path().join(format!("copy{number}"));
         let _ = (host.ctl(&format!("restore db1/postgres --to {}", to.display()))).expect_code(code);
+    }
+}
+
+#[test]
+fn unlogged_tables_are_a_gap_even_if_the_agent_may_not_connect() {
+    let host = Host::join("");
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.start();
+    let _ = host.protect(&selector(&server)).ok();
+    // `protect` grants access only to the databases that exist.
+    server.execute("CREATE DATABASE private");
+    server.execute("REVOKE CONNECT ON DATABASE private FROM PUBLIC");
+    for method in ["local", "replication"] {
+        host.cluster.apply(&format!(
+            "kind: Source\nname: db1/postgres\n\
+             postgres: {{fast_checkpoint: true, streaming: async, method: {method}}}\n"
+        ));
+        server.query_in("private", "CREATE UNLOGGED TABLE cache AS SELECT 1 AS i");
+        assert_reports(
+            host.cluster.backup("db1/postgres"),
+            FINDINGS,
+            "unlogged tables of database private are not backed up (they cannot be listed",
+        );
+        server.query_in("private", "DROP TABLE cache");
+        let _ = host.cluster.backup("db1/postgres").ok();
     }
 }
 
