@@ -33,7 +33,7 @@ pub trait Fleet: Send + Sync {
     fn has_automatic_tests(&self, _agent: &Name) -> bool {
         false
     }
-    /// Whether an agent's host is too busy for an automatic test restore.
+    /// Whether an agent's host is too busy for an automatic test restore or an extra backup.
     fn is_under_pressure(&self, _agent: &Name) -> bool {
         false
     }

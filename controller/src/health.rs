@@ -331,7 +331,7 @@ impl Health {
         let storage = self.check_secondary_stores(&view, now, &mut report).await?;
         self.check_sources(&view, scope, &policies, &storage, now, &mut report)?;
         self.add_proofs(&view, &policies, &storage, now, &mut report)?;
-        recovery_time::add(&view, &policies, now, &mut report)?;
+        recovery_time::add(&view, &policies, &*self.fleet, now, &mut report)?;
         if !scope.is_limited() {
             report
                 .concerns

@@ -11,13 +11,14 @@ use crate::{
         registration::RegistrationQueries as _,
     },
     error::Result,
+    fleet::Fleet,
     policies::Policies,
     retention::deletion_suspension,
-    scheduling::{forecast_schedule, next_group_run},
+    scheduling::{backup_agent, forecast_schedule, next_group_run},
     selection::newest_base,
 };
 use holdfast_core::{Generation, UnixMillis, is_range_entry};
-use holdfast_policy::{ExtraRun, MEASURABLE_BYTES, Timing, WalVolume};
+use holdfast_policy::{ExtraRun, MEASURABLE_BYTES, Timing, WalVolume, max_replay_under_load};
 use holdfast_postgres::{Lsn, Segment, SegmentSize};
 use std::collections::HashMap;
 
@@ -70,6 +71,22 @@ pub(crate) fn pace(
         may_start: !is_window_closed
             && last_run.is_none_or(|run| run.next_start(base.started_at, now) <= now),
     }))
+}
+
+/// The amount of WAL from which an extra backup starts now, given the source's `max_replay`.
+pub(crate) fn current_limit(
+    source: &Source,
+    max_replay: u64,
+    wal: &WalVolume,
+    fleet: &dyn Fleet,
+    now: UnixMillis,
+) -> u64 {
+    let is_under_pressure = backup_agent(source, fleet).is_ok_and(|agent| fleet.is_under_pressure(&agent));
+    if is_under_pressure || wal.is_growing(now) {
+        max_replay_under_load(max_replay, &source.timings)
+    } else {
+        max_replay
+    }
 }
 
 /// Whether a run of the source's group is in progress, or starts before `until`.

@@ -4,6 +4,7 @@
 //! Controllers run [`ExtraRun::after`] while they apply a Raft log entry, so a change of its results needs a new cluster
 //! level.
 
+use crate::recovery_time::{MEASURABLE_BYTES, Timing};
 use holdfast_core::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,25 @@ const COSTLY_RUNS_MIN: u32 = 2;
 /// The pauses after consecutive failures. The last one is repeated.
 const FAILURE_PAUSES_MS: [u64; 4] = [10 * MINUTE, 30 * MINUTE, 90 * MINUTE, 360 * MINUTE];
 
+/// A server counts as busy for this long after it has finished a segment.
+const BUSY_MS: u64 = 20_000;
+/// Under load, an extra backup starts only when the replay would take this long. It costs production about five times the
+/// CPU time of the replay that it saves.
+const REPLAY_BUDGET_MS: u64 = 10 * MINUTE;
+/// The rate of replay until a test restore has measured it.
+const ASSUMED_REPLAY_BYTES_PER_MS: u64 = 25_000;
+
+/// The WAL from which an extra backup starts under load. `newest_first` has the measurements of test restores.
+pub fn max_replay_under_load(max_replay: u64, newest_first: &[Timing]) -> u64 {
+    let measured = newest_first
+        .iter()
+        .find(|test| test.wal_bytes >= MEASURABLE_BYTES);
+    let rate = measured.map_or(ASSUMED_REPLAY_BYTES_PER_MS, |test| {
+        test.wal_bytes / test.replay_ms.max(1)
+    });
+    rate.saturating_mul(REPLAY_BUDGET_MS).max(max_replay)
+}
+
 /// What a controller knows about the size of some WAL. It cannot read the segments, and one that `archive_timeout` has
 /// closed is as long as a full one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,6 +53,8 @@ pub struct WalVolume {
     pub busy_bytes: u64,
     /// The compressed size; `None` if it is unknown.
     pub stored_bytes: Option<u64>,
+    /// The last write to the newest segment.
+    pub written_at: UnixMillis,
 }
 
 impl WalVolume {
@@ -43,7 +65,13 @@ impl WalVolume {
             segment_bytes: segments.iter().map(|(len, _)| *len).sum(),
             busy_bytes: busy.map(|pair| pair[1].0).sum(),
             stored_bytes: None,
+            written_at: segments.last().map_or(0, |(_, time)| *time),
         }
+    }
+
+    /// Whether the server is still writing much WAL.
+    pub fn is_growing(&self, now: UnixMillis) -> bool {
+        now.abs_diff(self.written_at) < BUSY_MS
     }
 
     /// The compressed size from which all segments count as full.
@@ -162,6 +190,23 @@ mod tests {
         assert_eq!((unknown.bytes(), unknown.known_bytes()), (640 * MIB, None));
         assert_eq!(volume(1000, None).known_bytes(), Some(640 * MIB));
         assert_eq!(WalVolume::of(&[]).known_bytes(), Some(0));
+    }
+
+    #[test]
+    fn under_load_the_limit_is_what_is_replayed_in_ten_minutes() {
+        let test = |wal_bytes, replay_ms| Timing {
+            at: 0,
+            data_bytes: 0,
+            wal_bytes,
+            restore_ms: 0,
+            replay_ms,
+        };
+        assert_eq!(max_replay_under_load(MIB, &[test(MIB, MINUTE)]), 15_000_000_000);
+        let measured = [test(MIB, 1), test(120_000_000, MINUTE)];
+        assert_eq!(max_replay_under_load(MIB, &measured), 1_200_000_000);
+        assert_eq!(max_replay_under_load(5000 * MIB, &measured), 5000 * MIB);
+        let wal = volume(1000, None);
+        assert!(wal.is_growing(45_000) && !wal.is_growing(MINUTE));
     }
 
     /// The number of backups and their total duration in a day in which another one is always due.

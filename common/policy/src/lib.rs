@@ -41,7 +41,7 @@ pub use anomaly::{
 };
 pub use duration::{format_duration, millis};
 pub use error::PolicyError;
-pub use extra_backups::{ExtraOutcome, ExtraRun, WalVolume};
+pub use extra_backups::{ExtraOutcome, ExtraRun, WalVolume, max_replay_under_load};
 pub use file_loss::{FileCountBaseline, lost_most, most_bytes_remain};
 pub use frequency::is_as_frequent;
 pub use group::GroupDocument;

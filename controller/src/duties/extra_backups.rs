@@ -1,4 +1,5 @@
-//! Starts a backup of a PostgreSQL source when the WAL since its newest good snapshot reaches `max_replay`.
+//! Starts a backup of a PostgreSQL source when the WAL since its newest good snapshot reaches `max_replay`, or
+//! a higher limit while the server is busy.
 
 use super::schedules::{CONCURRENT_BACKUPS_MAX, running_backups};
 use crate::{
@@ -14,7 +15,8 @@ use holdfast_core::{ErrorKind, JobId};
 use holdfast_policy::admit;
 use std::{sync::Arc, time::Duration};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Each check reads the records of all segments since the last backup.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Extra backups start only while fewer backups than this are running, which leaves slots for the scheduled ones.
 const SLOTS: usize = CONCURRENT_BACKUPS_MAX / 2;
 
@@ -50,9 +52,11 @@ impl Duty for ExtraBackups {
             else {
                 continue;
             };
-            if replay::pace(&view, &policies, &source, &base, now)?.is_some_and(|pace| pace.may_start)
-                && replay::wal_since(&view, &base, limit)?.bytes() >= limit
-            {
+            if !replay::pace(&view, &policies, &source, &base, now)?.is_some_and(|pace| pace.may_start) {
+                continue;
+            }
+            let wal = replay::wal_since(&view, &base, limit)?;
+            if wal.bytes() >= replay::current_limit(&source, limit, &wal, &*self.fleet, now) {
                 let priority = policies.priority(&view, &source.source)?;
                 due.push((priority, (base.started_at, source.source, agent)));
             }

@@ -10,12 +10,13 @@ use crate::{
         recovery::RecoveryQueries as _,
     },
     error::Result,
+    fleet::Fleet,
     policies::Policies,
     recovery::succession::current,
     replay,
 };
 use holdfast_core::{SourceRef, UnixMillis, format_size};
-use holdfast_policy::{Estimate, MEASURABLE_BYTES, format_duration};
+use holdfast_policy::{Estimate, MEASURABLE_BYTES, format_duration, max_replay_under_load};
 use holdfast_proto::v1;
 use holdfast_recovery::{Operation, ReplacedAgents};
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ const SECONDS_MAX_MS: u64 = 600_000;
 pub(super) fn add(
     view: &CatalogView,
     policies: &Policies,
+    fleet: &dyn Fleet,
     now: UnixMillis,
     report: &mut Report,
 ) -> Result<()> {
@@ -59,7 +61,14 @@ pub(super) fn add(
         report
             .recovery_times
             .push(to_wire(&source, estimate, wal_bytes, now));
-        (report.concerns).extend(excess_concern(view, policies, &source, &base, wal_bytes, now)?);
+        let is_excessive = |max_replay| {
+            wal_bytes / EXCESS_FACTOR >= replay::current_limit(&source, max_replay, &wal, fleet, now)
+        };
+        if let Some(limit) = source.max_replay().filter(|max_replay| is_excessive(*max_replay)) {
+            (report.concerns).extend(excess_concern(
+                view, policies, &source, &base, wal_bytes, limit, now,
+            )?);
+        }
         estimates.extend(estimate.map(|estimate| (name.clone(), estimate)));
     }
     if !estimates.is_empty() {
@@ -119,14 +128,9 @@ fn excess_concern(
     source: &Source,
     base: &Snapshot,
     wal_bytes: u64,
+    limit: u64,
     now: UnixMillis,
 ) -> Result<Option<Concern>> {
-    let Some(limit) = source
-        .max_replay()
-        .filter(|limit| wal_bytes / EXCESS_FACTOR >= *limit)
-    else {
-        return Ok(None);
-    };
     // WAL accumulates during any long backup, such as the regular full read.
     let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
     let pace = replay::pace(view, policies, source, base, now)?;
@@ -145,6 +149,10 @@ fn excess_concern(
             kinds::replay_without_increments(),
             "extra backups are rare, because they are not increments",
         ),
+        // The load that has postponed the extra backup has just ended.
+        Some(_) if wal_bytes / EXCESS_FACTOR < max_replay_under_load(limit, &source.timings) => {
+            return Ok(None);
+        }
         Some(_) => (
             kinds::replay_too_fast(),
             "WAL arrives faster than extra backups may follow",

@@ -1,7 +1,7 @@
-//! Decides whether the host is too busy for an automatic test restore.
+//! Decides whether the host is too busy for an automatic test restore or an extra backup.
 
 use super::activity::Activity;
-use crate::config::{Config, TestRestores};
+use crate::config::Config;
 use holdfast_core::{Clock as _, SystemClock};
 use std::{
     fmt, fs,
@@ -28,10 +28,10 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Returns whether automatic tests must wait, if that has changed since the last call.
+    /// Returns whether such work must wait, if that has changed since the last call.
     pub fn poll(&mut self, config: &Config) -> Option<bool> {
         let now = SystemClock.boot();
-        if config.test_restores == Some(TestRestores::Automatic) && is_above(config.test_pressure_limit) {
+        if is_above(config.test_pressure_limit) {
             self.defers_until = now + QUIET_PERIOD;
         }
         let was_deferring = std::mem::replace(&mut self.is_deferring, now < self.defers_until);

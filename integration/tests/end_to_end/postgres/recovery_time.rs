@@ -41,6 +41,8 @@ fn wal_starts_extra_backups_which_retention_thins() {
         Options::with_test_clock(),
         "postgres: {fast_checkpoint: true, max_replay: 4MiB}",
     );
+    // Other tests keep the machine busy.
+    world.reconfigure(|text| format!("test_pressure_limit = 100\n{text}"));
     let extras = |world: &Archiving| {
         let mut jobs = world.cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         jobs.retain(|job| job["requested_by"] == "policy/rare/max_replay" && job["state"] == "succeeded");
@@ -49,8 +51,8 @@ fn wal_starts_extra_backups_which_retention_thins() {
     for round in 1..=5 {
         // Segments that follow each other this quickly count as full.
         (0..6).for_each(|_| world.archive_all());
-        // End the pause after the previous backup.
-        world.cluster.set_clock_ahead((round - 1) * 600);
+        // End the pause after the previous backup, and the period in which the server counts as busy.
+        world.cluster.set_clock_ahead(round * 600);
         wait::until("an extra backup", || {
             (extras(&world).len() as u64 >= round).then_some(())
         });

@@ -29,6 +29,6 @@ pub async fn default_for_replication(section: &ClusterConfig) -> Result<u32> {
 /// Explains the setting in the plan of a set-up.
 pub fn note(mib: u32) -> String {
     format!(
-        "An extra increment is taken after every {mib} MiB of WAL (`max_replay`), which keeps recoveries short."
+        "After {mib} MiB of WAL (`max_replay`), an extra increment is taken once the server is quiet, which keeps recoveries short."
     )
 }
