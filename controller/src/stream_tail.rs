@@ -9,6 +9,7 @@
 
 mod coverage;
 mod file;
+mod sections;
 mod state;
 mod tail;
 mod trimming;

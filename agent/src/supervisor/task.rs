@@ -15,6 +15,7 @@ use holdfast_net::{
 use holdfast_proto::v1::FollowedSource;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
+use rustix::process::{getpriority_process, setpriority_process};
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, LazyLock},
@@ -55,6 +56,13 @@ fn commit_runtime() -> Option<Handle> {
         Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("commits")
+            // The agent's unit lowers the priority of backups, and permits this with `LimitNICE`.
+            .on_thread_start(|| {
+                let thread = Some(rustix::thread::gettid());
+                if getpriority_process(thread).is_ok_and(|nice| nice > 0) {
+                    let _ = setpriority_process(thread, 0);
+                }
+            })
             .enable_all()
             .build()
             .ok()

@@ -12,6 +12,7 @@ pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
 pub use generation::NewestGeneration;
 
 use crate::{
+    alpn,
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity},
     observability::trace::CallMetadata,
@@ -105,6 +106,8 @@ pub struct ConnectOptions {
     pub connect_timeout: Duration,
     /// Timeout for one call, from the request to the response headers; `None` waits indefinitely.
     pub call_timeout: Option<Duration>,
+    /// Whether a database's commits wait for the calls. The controller then serves them on a thread of their own.
+    pub delays_commits: bool,
 }
 
 impl Default for ConnectOptions {
@@ -112,6 +115,7 @@ impl Default for ConnectOptions {
         Self {
             connect_timeout: limits::CONNECT_TIMEOUT,
             call_timeout: None,
+            delays_commits: false,
         }
     }
 }
@@ -238,7 +242,14 @@ fn endpoint() -> Result<Endpoint> {
         .keep_alive_while_idle(true))
 }
 
-async fn open(addresses: Addresses, config: ClientConfig, options: &ConnectOptions) -> Result<Connection> {
+async fn open(
+    addresses: Addresses,
+    mut config: ClientConfig,
+    options: &ConnectOptions,
+) -> Result<Connection> {
+    if options.delays_commits {
+        config.alpn_protocols.push(alpn::COMMITS.to_vec());
+    }
     let dialer = Dialer::new(addresses, config, options.connect_timeout);
     let mut endpoint = endpoint()?;
     if let Some(timeout) = options.call_timeout {
@@ -275,7 +286,7 @@ struct Dialer {
 
 impl Dialer {
     fn new(addresses: Addresses, mut config: ClientConfig, timeout: Duration) -> Self {
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols.push(alpn::HTTP2.to_vec());
         // The server does not support TLS session resumption.
         config.resumption = Resumption::disabled();
         Self {
@@ -355,7 +366,7 @@ impl Dialer {
             tls.set_buffer_limit(Some(limits::TLS_BUFFER));
         });
         let stream = connecting.await.map_err(connect_error::handshake_error)?;
-        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        if stream.get_ref().1.alpn_protocol().is_none() {
             return Err(NetError::Untrusted("the server does not support HTTP/2".into()));
         }
         self.addresses.generation().admit(generation_of(&stream))?;

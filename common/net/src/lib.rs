@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+mod alpn;
 pub mod client;
 mod credentials;
 mod error;

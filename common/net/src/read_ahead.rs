@@ -44,6 +44,12 @@ impl ReadAhead<TcpStream> {
         }
         Ok(Self::new(socket))
     }
+
+    /// Lets the calling runtime wait for the socket, instead of the one that accepted it.
+    pub(crate) fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        self.socket = TcpStream::from_std(SockRef::from(&self.socket).try_clone()?.into())?;
+        Ok(())
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {

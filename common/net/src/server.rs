@@ -5,11 +5,14 @@
 
 mod anonymous_slots;
 mod connection;
+mod own_thread;
 mod refusal;
 
+pub use own_thread::has_own_thread;
 pub use refusal::refuse;
 
 use crate::{
+    alpn,
     error::{NetError, Result},
     identity::{Identity, Role},
     pki::{
@@ -272,7 +275,7 @@ impl Acceptor {
             .map_err(NetError::internal("prepare TLS 1.3"))?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::clone(&certificate) as _);
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols = vec![alpn::COMMITS.to_vec(), alpn::HTTP2.to_vec()];
         // A resumed session would skip the check of the client's certificate, and with it revocation.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;

@@ -24,7 +24,7 @@ use holdfast_proto::v1::{
 use holdfast_repo::{stream::Frame, tail::TailId};
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{mpsc, watch},
+    sync::mpsc,
     time::{Instant, MissedTickBehavior, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -60,6 +60,7 @@ struct Appender {
     service: Streams,
     peer: access::Agent,
     session_ref: pb::SessionRef,
+    session: Session,
     is_synchronous: bool,
     writer: WriterSlot,
     /// The version of the stream tail after the last append.
@@ -70,8 +71,10 @@ struct Appender {
     required_sites: Vec<Name>,
     /// The key epoch of the last frame.
     key_epoch: Option<u32>,
-    /// Shows whether the catalog has changed since `required_sites` and `key_epoch` were checked.
-    catalog_changes: watch::Receiver<u64>,
+    /// The Raft log index at which `session`, `required_sites` and `key_epoch` were checked.
+    checked_index: Option<u64>,
+    /// The journal's next page at that index, for a synchronous stream.
+    next_page: u64,
     /// The number of frames acknowledged in this call.
     acknowledged: u64,
 }
@@ -103,9 +106,7 @@ impl Streams {
             ));
         };
         let (catalog, tails) = (&self.data.parts.catalog, self.mirror.tails().await);
-        let (mut catalog_changes, view) = (catalog.subscribe(), catalog.view());
-        // Make the first call of `check_session` refresh its cached values.
-        catalog_changes.mark_changed();
+        let view = catalog.view();
         let session = self.data.writable_session(&peer, Some(&session_ref)).await?;
         let name = &session.source;
         let source = view.source(name)?;
@@ -141,12 +142,14 @@ impl Streams {
             service: self.clone(),
             peer,
             session_ref,
+            session,
             is_synchronous: first.is_synchronous,
             writer,
             version,
             required_sites: sites,
             key_epoch: None,
-            catalog_changes,
+            checked_index: None,
+            next_page: 0,
             acknowledged: 0,
         })
     }
@@ -271,13 +274,13 @@ impl Appender {
             self.wait_for_space(self.service.mirror.tails().await, &frames)
                 .await?;
         }
-        let session = self.check_session().await?;
+        self.check_session().await?;
         for frame in &frames {
             let epoch = frame
                 .epoch()
                 .ok_or_else(|| invalid("a frame has an invalid header"))?;
             if self.key_epoch != Some(epoch) {
-                key_epoch::check(&self.service.data.parts.catalog.view(), &session, epoch)?;
+                key_epoch::check(&self.service.data.parts.catalog.view(), &self.session, epoch)?;
                 self.key_epoch = Some(epoch);
             }
         }
@@ -296,20 +299,32 @@ impl Appender {
         Ok(())
     }
 
-    /// Checks the session and its lease, and refreshes `required_sites` and `key_epoch` if the catalog has changed.
+    /// Checks the session's lease. If the catalog has changed, also checks the session and refreshes the cached values.
     ///
     /// The local catalog is sufficient: if it is outdated, this leader has been deposed, and the other members refuse
     /// its writes.
-    async fn check_session(&mut self) -> Result<Session> {
-        let has_changed = self.catalog_changes.borrow_and_update().has_changed();
+    async fn check_session(&mut self) -> Result<()> {
         let data = &self.service.data;
-        let session = data.writable_session(&self.peer, Some(&self.session_ref)).await?;
-        if has_changed {
-            self.required_sites =
-                replicas::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;
-            self.key_epoch = None;
+        let view = data.parts.catalog.view();
+        let index = view.applied_index();
+        if self.checked_index == Some(index) {
+            return data.parts.leases.check(self.session.id);
         }
-        Ok(session)
+        self.session = data.writable_session(&self.peer, Some(&self.session_ref)).await?;
+        self.required_sites = replicas::stream_sites(&view, &self.session.source, self.is_synchronous)?;
+        self.key_epoch = None;
+        self.checked_index = Some(index);
+        if self.is_synchronous {
+            // Commits wait while the rest of the tail is rewritten, so trim it before that rest grows.
+            let journal = view
+                .source(&self.session.source)?
+                .and_then(|source| source.journal);
+            let next_page = journal.map_or(0, |journal| journal.next_page);
+            if std::mem::replace(&mut self.next_page, next_page) != next_page {
+                self.service.mirror.tails().await.wake.notify_one();
+            }
+        }
+        Ok(())
     }
 
     async fn wait_for_space(&self, tails: &StreamTails, frames: &[Frame]) -> Result<()> {

@@ -8,7 +8,10 @@
 //! Without it, a lost file could not be told from one that never existed, and a file whose source is gone could not be
 //! deleted safely.
 
-use super::state::{TailState, Version, encoded_len};
+use super::{
+    sections::{Place, Sections},
+    state::{TailState, Version, encoded_len},
+};
 use crate::{
     catalog::durable,
     error::{Error, Result},
@@ -19,14 +22,17 @@ use holdfast_fs::Disk;
 use holdfast_repo::{
     RepoError,
     stream::Frame,
-    tail::{TAIL_DIR, TailEnd, TailFile, TailId, encode_stamped_tail, encode_tail_frame},
+    tail::{TAIL_DIR, TailEnd, TailFile, TailId, decode_tail_frame, encode_stamped_tail, encode_tail_frame},
 };
 use holdfast_store::MARKER;
-use rustix::io::Errno;
+use rustix::{
+    fs::{AtFlags, CWD, StatxFlags, statx},
+    io::Errno,
+};
 use std::{
     fs::{self, File},
-    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
-    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    io::{self, Read as _, Write as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -62,8 +68,9 @@ pub(crate) struct TailLog {
     state: TailState,
     /// The header of the file, as last read or written.
     stamp: Stamp,
-    /// The number of frames in the file.
-    frame_count: usize,
+    sections: Sections,
+    /// The file and its inode number, once frames have been appended to it.
+    open_file: Option<(File, u64)>,
     /// The length of the file, including preallocated space.
     allocated: u64,
     /// Whether the file may have unsynced data, or the remains of a write after its last frame.
@@ -83,7 +90,8 @@ impl TailLog {
             claim_path: claims.join(name),
             state: TailState::default(),
             stamp: Stamp::default(),
-            frame_count: 0,
+            sections: Sections::of(&[]),
+            open_file: None,
             allocated: 0,
             must_rewrite: true,
             required_version: Version::default(),
@@ -118,7 +126,7 @@ impl TailLog {
             ranges: Vec::new(),
         };
         self.state.add_ranges(&frames);
-        (self.stamp, self.frame_count) = (stamp, frames.len());
+        (self.stamp, self.sections) = (stamp, Sections::of(&frames));
         self.must_rewrite = true;
         if self.state.is_damaged && !was_damaged {
             tracing::error!(source = %self.id.source, path = %self.path.display(), "a stream tail is missing or damaged");
@@ -145,9 +153,9 @@ impl TailLog {
         if !self.state.is_damaged
             && let Some(mut file) = self.decode()?
             && file.stamp == self.stamp
-            && file.frames.len() >= self.frame_count
+            && file.frames.len() >= self.sections.frame_count()
         {
-            file.frames.truncate(self.frame_count);
+            file.frames.truncate(self.sections.frame_count());
             return Ok(file.frames);
         }
         // The file is not as it was left. Load it again, which marks it as damaged if it has lost frames.
@@ -164,8 +172,8 @@ impl TailLog {
         if !accepts(&self.state) {
             return Ok(false);
         }
-        let file = match self.open_unchanged() {
-            Some(file) => file,
+        let (file, inode) = match self.take_unchanged() {
+            Some(opened) => opened,
             None => {
                 let stored = self.read()?;
                 if !accepts(&self.state) {
@@ -174,8 +182,8 @@ impl TailLog {
                 // Rewrite the file, and clear its incomplete mark: after a loss, a writer either supplies the data
                 // again or reports a gap.
                 self.write(&stored, expected, false)?;
-                let opened = File::options().write(true).open(&self.path);
-                opened.map_err(|error| Error::io("open", &self.path, error))?
+                self.open()
+                    .map_err(|error| Error::io("open", &self.path, error))?
             }
         };
         let (start, len) = (self.state.bytes, encoded_len(frames));
@@ -200,7 +208,8 @@ impl TailLog {
             .map_err(|error| Error::io("write", &self.path, error))?;
         self.must_rewrite = false;
         self.allocated = self.allocated.max(padded_end);
-        self.frame_count += frames.len();
+        self.sections.add(frames);
+        self.open_file = Some((file, inode));
         self.state.bytes = end;
         self.state.version.frames += frames.len() as u64;
         self.state.add_ranges(frames);
@@ -242,11 +251,14 @@ impl TailLog {
         self.write(&frames, self.state.version, false)
     }
 
-    /// Checks the file, and removes the frames that are no longer needed.
+    /// Removes the frames that are no longer needed, and checks the others.
     pub(super) fn trim(&mut self, is_covered: impl Fn(&StreamRange) -> bool) -> Result<()> {
-        let mut frames = self.read_intact()?;
+        let mut frames = match self.read_from(self.sections.covered_until(&is_covered)) {
+            Some(frames) => frames,
+            None => self.read_intact()?,
+        };
         frames.retain(|frame| !is_covered(&frame.range));
-        if self.state.exists && frames.len() < self.frame_count {
+        if self.state.exists && frames.len() < self.sections.frame_count() {
             self.write(&frames, self.state.version, self.state.is_incomplete)?;
         }
         Ok(())
@@ -323,7 +335,8 @@ impl TailLog {
                 durable::sync_dir(dir)?;
             }
         }
-        (self.state, self.stamp, self.frame_count, self.required_version) = Default::default();
+        (self.state, self.stamp, self.open_file, self.required_version) = Default::default();
+        self.sections = Sections::of(&[]);
         Ok(())
     }
 
@@ -367,14 +380,42 @@ impl TailLog {
         }
     }
 
-    /// Opens the file if frames can be appended to it. It is reopened for each append, which detects deletion or
-    /// truncation.
-    fn open_unchanged(&self) -> Option<File> {
-        if self.must_rewrite || self.state.is_incomplete {
+    /// Reads the frames from `start` on. Returns `None` unless they are as they were left.
+    fn read_from(&mut self, start: Place) -> Option<Vec<Frame>> {
+        let (file, _) = self.take_unchanged()?;
+        let mut bytes = vec![0; self.state.bytes.checked_sub(start.offset)? as usize];
+        file.read_exact_at(&mut bytes, start.offset).ok()?;
+        let (mut frames, mut rest) = (Vec::new(), &bytes[..]);
+        while let Some((frame, after)) = decode_tail_frame(rest) {
+            frames.push(frame);
+            rest = after;
+        }
+        (start.frames + frames.len() == self.sections.frame_count()).then_some(frames)
+    }
+
+    /// Returns the open file if frames can be appended to it. Its path is checked each time, which detects deletion,
+    /// replacement and truncation.
+    fn take_unchanged(&mut self) -> Option<(File, u64)> {
+        let opened = self.open_file.take();
+        if self.must_rewrite || self.state.is_incomplete || self.state.is_damaged {
             return None;
         }
-        let mut file = File::options().write(true).open(&self.path).ok()?;
-        (file.seek(SeekFrom::End(0)).ok()? == self.allocated).then_some(file)
+        let (file, inode) = opened.or_else(|| self.open().ok())?;
+        // Asking for the file's times would make the kernel update them with the next write.
+        let found = statx(
+            CWD,
+            &self.path,
+            AtFlags::empty(),
+            StatxFlags::INO | StatxFlags::SIZE,
+        )
+        .ok()?;
+        ((found.stx_ino, found.stx_size) == (inode, self.allocated)).then_some((file, inode))
+    }
+
+    fn open(&self) -> io::Result<(File, u64)> {
+        let file = File::options().read(true).write(true).open(&self.path)?;
+        let inode = file.metadata()?.ino();
+        Ok((file, inode))
     }
 
     /// Replaces the file atomically.
@@ -393,6 +434,7 @@ impl TailLog {
         let stamp = stamp_of(version, frames.len(), is_incomplete);
         let bytes = encode_stamped_tail(&self.id, stamp, frames);
         self.must_rewrite = true;
+        self.open_file = None;
         replace(&self.path, &bytes)?;
         self.state = TailState {
             exists: true,
@@ -404,7 +446,7 @@ impl TailLog {
             ranges: Vec::new(),
         };
         self.state.add_ranges(frames);
-        (self.stamp, self.frame_count) = (stamp, frames.len());
+        (self.stamp, self.sections) = (stamp, Sections::of(frames));
         self.allocated = self.state.bytes;
         (self.must_rewrite, self.required_version) = (false, version);
         Ok(())

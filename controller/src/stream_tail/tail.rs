@@ -1,7 +1,7 @@
 //! A stream tail as shared between tasks: its locks, its last known state, and its writer.
 
 use super::{
-    file::TailLog,
+    file::{Reserve, TailLog},
     state::{TailState, TailSummary, Version},
 };
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, Name};
+use holdfast_net::server::has_own_thread;
 use holdfast_repo::{stream::Frame, tail::TailId};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -49,13 +50,30 @@ impl Tail {
         work: impl FnOnce(&mut TailLog) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let this = Arc::clone(self);
-        blocking(move || {
-            let mut log = this.log.lock();
-            let outcome = work(&mut log);
-            this.state.lock().clone_from(log.state());
-            outcome
-        })
-        .await
+        blocking(move || this.run(work)).await
+    }
+
+    /// Appends frames as [`TailLog::append`] does. A synchronous stream does so on its own thread, which saves two
+    /// switches between threads for each commit.
+    pub(crate) async fn append(
+        self: &Arc<Self>,
+        expected: Version,
+        frames: Vec<Frame>,
+        reserve: Reserve,
+    ) -> Result<bool> {
+        let append = move |log: &mut TailLog| log.append(expected, &frames, reserve);
+        if has_own_thread() {
+            self.run(append)
+        } else {
+            self.with_log(append).await
+        }
+    }
+
+    fn run<T>(&self, work: impl FnOnce(&mut TailLog) -> Result<T>) -> Result<T> {
+        let mut log = self.log.lock();
+        let outcome = work(&mut log);
+        self.state.lock().clone_from(log.state());
+        outcome
     }
 
     pub(crate) fn state(&self) -> TailState {

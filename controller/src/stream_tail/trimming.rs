@@ -159,9 +159,16 @@ async fn trim(
     let is_pending = coverage.is_pending();
     if is_check_due || coverage.may_contain_part_of(&ranges) {
         let _memory = tails.internal.take(tail.bytes()).await?;
-        tail.with_log(move |log| log.trim(|frame| coverage.contains(frame)))
-            .await?;
-        last_pass.read_at = Instant::now();
+        tail.with_log(move |log| {
+            if is_check_due {
+                log.read()?;
+            }
+            log.trim(|frame| coverage.contains(frame))
+        })
+        .await?;
+        if is_check_due {
+            last_pass.read_at = Instant::now();
+        }
     }
     // A pending page will cover more frames without changing the fingerprint, so the next pass must not be skipped.
     last_pass.fingerprint = if is_pending { None } else { fingerprint };

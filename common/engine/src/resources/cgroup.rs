@@ -1,4 +1,4 @@
-//! Reads the memory limits of this process's control groups, and lowers their weights. Both versions of the interface
+//! Reads the memory limits of this process's control groups, and changes their weights. Both versions of the interface
 //! are supported.
 
 use std::{
@@ -23,6 +23,8 @@ const LOWEST_WEIGHTS: [(&str, &str); 6] = [
     ("io.bfq.weight", "1"),
     ("blkio.bfq.weight", "1"),
 ];
+
+const DEFAULT_WEIGHT: u32 = 100;
 
 /// The control groups of a process.
 pub struct Groups {
@@ -73,6 +75,21 @@ impl Groups {
             text.lines()
                 .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
         })
+    }
+
+    /// Raises the CPU weight of the unit `name` to the default, if this process runs in it and it is lower.
+    pub fn restore_cpu_weight(&self, name: &str) {
+        for dir in self.dirs.iter().filter(|dir| dir.ends_with(name)) {
+            let path = dir.join("cpu.weight");
+            let weight = fs::read_to_string(&path)
+                .ok()
+                .and_then(|text| text.trim().parse::<u32>().ok());
+            if weight.is_some_and(|weight| weight < DEFAULT_WEIGHT)
+                && let Err(error) = fs::write(&path, DEFAULT_WEIGHT.to_string())
+            {
+                tracing::debug!(%error, path = %path.display(), "cannot raise a weight");
+            }
+        }
     }
 
     /// Gives the lowest CPU and I/O weights to the groups whose names begin with `prefix`.

@@ -5,8 +5,10 @@
 
 use super::{
     LiveConnection, PeerAddress, PeerIdentity, Shared, UNAUTHENTICATED_CALLS, anonymous_slots::AnonymousSlot,
+    own_thread::OwnThread,
 };
 use crate::{
+    alpn,
     identity::{Identity, Role},
     observability::trace,
     pki::validity,
@@ -41,6 +43,7 @@ const RENEW_CALL: &str = "/holdfast.v1.AgentService/Renew";
 /// The smallest frame size limit that HTTP/2 allows.
 const SMALLEST_FRAME: u32 = 16 * 1024;
 
+#[derive(Clone)]
 pub(super) struct Connection {
     pub(super) id: u64,
     pub(super) address: SocketAddr,
@@ -91,7 +94,22 @@ impl Connection {
         self.shared.connections.lock().insert(self.id, live);
         // A revoked identity is rejected in each response, not in the handshake. After a failed handshake, clients
         // often see only a closed connection.
-        self.serve(stream, identity, is_expired).await;
+        let wants_thread = stream.get_ref().1.alpn_protocol() == Some(alpn::COMMITS)
+            && identity.as_deref().is_some_and(|identity| {
+                identity.role == Role::Agent && self.shared.authorizer.check(identity).is_ok()
+            });
+        match wants_thread.then(OwnThread::reserve).flatten() {
+            None => self.serve(stream, identity, is_expired).await,
+            Some(thread) => {
+                // The thread must end even if this task is dropped with its runtime.
+                let _abort = self.abort.clone().drop_guard();
+                let this = self.clone();
+                let serve = move |stream| async move { this.serve(stream, identity, is_expired).await };
+                if let Err(error) = thread.run(stream, serve).await {
+                    tracing::warn!(address = %self.address, %error, "cannot start a thread; dropping this connection");
+                }
+            }
+        }
         self.shared.connections.lock().remove(&self.id);
     }
 
@@ -130,7 +148,7 @@ impl Connection {
         let address = self.address;
         match outcome {
             // Without ALPN agreement the peer may speak HTTP/1.1, which nothing here does.
-            Ok(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => Some(stream),
+            Ok(stream) if stream.get_ref().1.alpn_protocol().is_some() => Some(stream),
             Ok(_) => {
                 tracing::debug!(%address, "refused a peer that does not support HTTP/2");
                 None

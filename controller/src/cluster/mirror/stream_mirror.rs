@@ -162,7 +162,7 @@ impl StreamMirror {
         };
         let Some(roster) = roster else {
             // A single controller has no roster, and only appends locally.
-            let written = tail.with_log(move |log| log.append(expected, &frames, reserve));
+            let written = tail.append(expected, frames, reserve);
             return written.await?.then_some(next).ok_or_else(tail_changed_error);
         };
         let request = Request::StreamTail(TailRequest::Append {
@@ -182,8 +182,9 @@ impl StreamMirror {
             );
             sends.push(async move { (member, send.await) });
         }
-        let written = tail.with_log(move |log| log.append(expected, &frames, reserve));
-        let (written, answers) = tokio::join!(written, join_all(sends));
+        let written = tail.append(expected, frames, reserve);
+        // The local write may block this thread, so the requests are sent first.
+        let (answers, written) = tokio::join!(biased; join_all(sends), written);
         if !written? {
             return Err(tail_changed_error());
         }

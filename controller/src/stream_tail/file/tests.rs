@@ -83,6 +83,20 @@ fn frames_and_version_survive_trimming_and_a_restart() {
 }
 
 #[test]
+fn trimming_reads_only_the_sections_that_it_may_keep() {
+    for (damaged, is_noticed) in [(10, false), (3900, true)] {
+        let (dir, mut log) = filled(1);
+        assert!(append(&mut log, &frames(1..4000)));
+        damage(&log, damaged);
+        let trimmed = log.trim(|range| range.end <= 35_000);
+        assert_eq!(log.state.is_damaged, is_noticed, "{trimmed:?}");
+        if !is_noticed {
+            assert_eq!(restarted(&dir).read().unwrap(), frames(3500..4000));
+        }
+    }
+}
+
+#[test]
 fn remains_of_an_interrupted_write_never_reappear() {
     let (dir, mut log) = filled(2);
     assert!(append(&mut log, &frames(2..5)));
