@@ -237,7 +237,7 @@ test_total_loss() {
     section "The restored application is protected again"
     start_example
     back_up_and_test
-    wait_for prints streaming sql "SELECT state FROM pg_stat_replication"
+    wait_for prints 1 sql "SELECT count(replay_lsn) FROM pg_stat_replication"
     ctl verify --read-data
     ctl status
 }

@@ -8,6 +8,7 @@
 pub mod acl;
 pub mod blob;
 mod block_hashes;
+mod chunk_parts;
 mod chunker;
 mod codec;
 pub mod delta;
@@ -25,6 +26,7 @@ pub mod tail;
 
 pub use blob::{BlobHeader, Codec, Kind, Link, Links};
 pub use block_hashes::BlockHashes;
+pub use chunk_parts::{ChunkParts, decompress_parts};
 pub use chunker::Chunker;
 pub use entry::{
     ChunkRef, Content, Entry, EntryKind, Strategy, Timestamp,

@@ -4,6 +4,7 @@
 use crate::{
     blob::{BlobHeader, Codec, Kind, Links, NONCE_LEN, RAW_LEN_LEN, TAG_LEN},
     block_hashes::BlockHashes,
+    chunk_parts::decompress_parts,
     error::RepoError,
     keys::VaultKeys,
     node::NodeDraft,
@@ -23,6 +24,8 @@ use zstd::{
 const MIN_SAVING_DIVISOR: usize = 32;
 /// Minimum chunk size for compression. Below it, a zstd frame costs more than it saves.
 const COMPRESS_MIN: usize = 48;
+/// The bytes before the content in the sealed part of a blob.
+const PREFIX_LEN: usize = NONCE_LEN + RAW_LEN_LEN;
 
 /// Parameters that override zstd's defaults for some levels.
 const TUNED_PARAMETERS: [(i32, &[CParameter]); 2] = [
@@ -73,15 +76,9 @@ pub struct SealedBlob<'a> {
 impl Sealer {
     /// Creates a sealer that compresses at the given zstd level.
     pub fn new(keys: Arc<VaultKeys>, level: i32) -> Result<Self, RepoError> {
-        let compressor = || -> std::io::Result<_> {
-            let mut compressor = Compressor::new(level)?;
-            tune(&mut compressor, level)?;
-            Ok(compressor)
-        };
-        let compressor = compressor().map_err(|_| RepoError::Primitive("the compressor"))?;
         Ok(Self {
             keys,
-            compressor,
+            compressor: compressor(level)?,
             level,
             scratch: Vec::new(),
             header: Vec::new(),
@@ -104,6 +101,30 @@ impl Sealer {
         self.seal(Kind::Data, id, Links::default(), raw)
     }
 
+    /// Seals a data chunk of `raw_len` bytes that [`crate::ChunkParts`] has compressed.
+    pub fn seal_parts(
+        &mut self,
+        id: ChunkId,
+        raw_len: usize,
+        parts: &[u8],
+    ) -> Result<SealedBlob<'_>, RepoError> {
+        check_len(Kind::Data, raw_len)?;
+        if saves_enough(parts.len(), raw_len) {
+            self.content(parts.len()).copy_from_slice(parts);
+            self.encrypt(
+                Kind::Data,
+                id,
+                Links::default(),
+                raw_len,
+                (Codec::Zstd, parts.len()),
+            )
+        } else {
+            self.content(raw_len)
+                .copy_from_slice(&decompress_parts(parts, raw_len)?);
+            self.encrypt(Kind::Data, id, Links::default(), raw_len, (Codec::Raw, raw_len))
+        }
+    }
+
     /// Seals a node.
     pub fn seal_node(&mut self, node: NodeDraft) -> Result<SealedBlob<'_>, RepoError> {
         self.seal(node.kind, node.id, node.links, &node.payload)
@@ -116,37 +137,48 @@ impl Sealer {
         links: Links,
         raw: &[u8],
     ) -> Result<SealedBlob<'_>, RepoError> {
-        if raw.len() > kind.raw_max() {
-            return Err(RepoError::TooLarge {
-                what: "a chunk",
-                limit: kind.raw_max(),
-            });
-        }
+        check_len(kind, raw.len())?;
         if links.0.len() > NODE_LINKS_MAX {
             return Err(RepoError::TooLarge {
                 what: "a list of links",
                 limit: NODE_LINKS_MAX,
             });
         }
-        let prefix_len = NONCE_LEN + RAW_LEN_LEN;
-        let capacity = prefix_len + zstd::zstd_safe::compress_bound(raw.len()).max(raw.len()) + TAG_LEN;
+        let coded = self.encode(raw)?;
+        self.encrypt(kind, id, links, raw.len(), coded)
+    }
+
+    /// The place in the scratch buffer for `len` bytes of encoded content.
+    fn content(&mut self, len: usize) -> &mut [u8] {
+        let capacity = PREFIX_LEN + len + TAG_LEN;
         if self.scratch.len() < capacity {
             self.scratch.resize(capacity, 0);
         }
-        let (codec, coded_len) = self.encode(raw)?;
-        let sealed_len = prefix_len + coded_len + TAG_LEN;
+        &mut self.scratch[PREFIX_LEN..PREFIX_LEN + len]
+    }
+
+    /// Encrypts the encoded content in the scratch buffer.
+    fn encrypt(
+        &mut self,
+        kind: Kind,
+        id: ChunkId,
+        links: Links,
+        raw_len: usize,
+        (codec, coded_len): (Codec, usize),
+    ) -> Result<SealedBlob<'_>, RepoError> {
+        let sealed_len = PREFIX_LEN + coded_len + TAG_LEN;
         let header = BlobHeader {
             codec,
             kind,
             epoch: self.keys.current_epoch(),
             id,
-            size_class: BlobHeader::size_class_of(raw.len()),
+            size_class: BlobHeader::size_class_of(raw_len),
             sealed_len: sealed_len as u32,
             links,
         };
         self.header.clear();
         header.encode_into(&mut self.header);
-        self.scratch[NONCE_LEN..prefix_len].copy_from_slice(&(raw.len() as u32).to_le_bytes());
+        self.scratch[NONCE_LEN..PREFIX_LEN].copy_from_slice(&(raw_len as u32).to_le_bytes());
         let mut nonce = [0; NONCE_LEN];
         rand::fill(&mut nonce).map_err(|_| RepoError::Primitive("the random number generator"))?;
         self.scratch[..NONCE_LEN].copy_from_slice(&nonce);
@@ -167,19 +199,39 @@ impl Sealer {
     /// Writes the content to the scratch buffer, compressed if that saves enough. Returns the codec and the encoded
     /// length.
     fn encode(&mut self, raw: &[u8]) -> Result<(Codec, usize), RepoError> {
-        let prefix_len = NONCE_LEN + RAW_LEN_LEN;
         if raw.len() >= COMPRESS_MIN {
+            self.content(zstd::zstd_safe::compress_bound(raw.len()));
             let len = self
                 .compressor
-                .compress_to_buffer(raw, &mut self.scratch[prefix_len..])
+                .compress_to_buffer(raw, &mut self.scratch[PREFIX_LEN..])
                 .map_err(|_| RepoError::Primitive("the compressor"))?;
-            if len + raw.len() / MIN_SAVING_DIVISOR < raw.len() {
+            if saves_enough(len, raw.len()) {
                 return Ok((Codec::Zstd, len));
             }
         }
-        self.scratch[prefix_len..prefix_len + raw.len()].copy_from_slice(raw);
+        self.content(raw.len()).copy_from_slice(raw);
         Ok((Codec::Raw, raw.len()))
     }
+}
+
+fn check_len(kind: Kind, raw_len: usize) -> Result<(), RepoError> {
+    if raw_len > kind.raw_max() {
+        return Err(RepoError::TooLarge {
+            what: "a chunk",
+            limit: kind.raw_max(),
+        });
+    }
+    Ok(())
+}
+
+pub(crate) fn compressor(level: i32) -> Result<Compressor<'static>, RepoError> {
+    let tuned =
+        Compressor::new(level).and_then(|mut compressor| tune(&mut compressor, level).map(|()| compressor));
+    tuned.map_err(|_| RepoError::Primitive("the compressor"))
+}
+
+fn saves_enough(compressed_len: usize, raw_len: usize) -> bool {
+    compressed_len + raw_len / MIN_SAVING_DIVISOR < raw_len
 }
 
 fn tune(compressor: &mut Compressor<'_>, level: i32) -> std::io::Result<()> {

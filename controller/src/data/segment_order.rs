@@ -13,7 +13,7 @@ use crate::{
     stream_tail::{segment_range, stored_segment},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, StreamId, StreamRange};
-use holdfast_postgres::SegmentSize;
+use holdfast_postgres::{SegmentSize, UNARCHIVED_SEGMENTS_MAX};
 use holdfast_repo::{stream::Frame, tail::TailId};
 use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
@@ -98,10 +98,12 @@ impl SegmentOrder {
         let was_missed = |last: &LastFrame| {
             let frame = last.range;
             let overlaps = |segment: &StreamRange| {
-                // A stream continues into the next segment before this one is stored.
-                let start = last
-                    .contiguous_from
-                    .max(frame.start.saturating_sub(segment.len()));
+                // A stream continues into the next segments before this one is stored.
+                let start = last.contiguous_from.max(
+                    frame
+                        .start
+                        .saturating_sub(UNARCHIVED_SEGMENTS_MAX * segment.len()),
+                );
                 segment.stream == frame.stream && start < segment.end && segment.start < frame.end
             };
             let was_streamed_by_submitter = submitter.is_follower && last.agent == *submitter.agent;
@@ -259,6 +261,11 @@ mod tests {
         order.slot(&source).lock().await.as_mut().unwrap().contiguous_from = 0;
         assert!(!admits("db2", 20, false, second).await);
         assert!(admits("db1", 20, true, second).await);
-        assert!(admits("db2", 20, false, "000000010000000000000001").await);
+        let later = (1 + UNARCHIVED_SEGMENTS_MAX) * BLOCK_LEN;
+        if let Some(last) = &mut *order.slot(&source).lock().await {
+            (last.range.start, last.range.end) = (2 * BLOCK_LEN + later, 2 * BLOCK_LEN + later + 100);
+        }
+        assert!(admits("db2", 20, false, second).await);
+        assert!(!admits("db2", 20, false, third).await);
     }
 }

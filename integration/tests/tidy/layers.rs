@@ -20,7 +20,7 @@ policy: core job
 job: core
 postgres: core job
 process: core
-store: core job repo
+store: core fs job repo
 net: core fs proto
 recovery: core job policy
 kind: core policy

@@ -8,15 +8,18 @@
 //!
 //! A *cursor* is opaque data with which the source's reader resumes after a record.
 
+use super::records::Records;
 use holdfast_core::{
-    Result, StreamPosition, StreamRange, UnixMillis, fault,
-    limits::{JOURNAL_PAGE_FILES, STREAM_CURSOR_MAX, STREAM_ENTRY_TARGET, STREAM_FRAME_TARGET},
+    Fault, Result, StreamPosition, StreamRange, UnixMillis, fault,
+    limits::{
+        JOURNAL_PAGE_FILES, STREAM_CURSOR_MAX, STREAM_ENTRY_TARGET, STREAM_FRAME_TARGET, STREAM_RECORD_MAX,
+    },
 };
-use holdfast_repo::stream::Batch;
+use holdfast_repo::stream::{Batch, CompressedRecord};
 use std::{collections::VecDeque, sync::Arc};
 
 /// Maximum number of frames that are sent but not acknowledged.
-pub(super) const FRAMES_IN_FLIGHT: usize = 4;
+pub(super) const FRAMES_IN_FLIGHT: usize = 8;
 /// The buffered size at which a WAL stream is sealed into a page. It is twice the default segment size, because the
 /// next segment arrives while one is archived, whose records are then discarded.
 const WAL_PAGE_THRESHOLD: usize = 32 << 20;
@@ -38,7 +41,7 @@ pub(super) fn order(range: &StreamRange) -> (StreamPosition, UnixMillis) {
 
 /// Contiguous acknowledged records, with the cursor at their end.
 struct Chunk {
-    batch: Batch,
+    records: Records,
     /// The space that these frames occupy in the stream tail.
     tail_bytes: usize,
     /// When the records are due to be stored in a page.
@@ -53,7 +56,7 @@ pub(super) struct Buffer {
     last_time: UnixMillis,
     /// The frame to which records are being appended.
     open_frame: Option<Batch>,
-    unacknowledged: VecDeque<Arc<Batch>>,
+    unacknowledged: VecDeque<Arc<Records>>,
     /// How many frames at the front of `unacknowledged` were sent in the current `AppendStream` call.
     in_flight: usize,
     /// How many frames were acknowledged in total.
@@ -108,7 +111,7 @@ impl Buffer {
             return Ok(());
         }
         (self.end, self.last_time) = (Some(range.end_position()), self.last_time.max(range.last_time));
-        self.add_acknowledged(frame, last_page_at)
+        self.add_acknowledged(Records::Plain(frame), last_page_at)
     }
 
     /// The time of the last record. Later records get at least this time.
@@ -138,14 +141,22 @@ impl Buffer {
 
     /// Stream bytes that are not acknowledged yet.
     pub fn lag(&self) -> u64 {
-        self.pending().map(|frame| frame.range().len()).sum()
+        let closed = self.unacknowledged.iter().map(|frame| frame.range());
+        let open = self.open_frame.iter().map(Batch::range);
+        closed.chain(open).map(|range| range.len()).sum()
     }
 
     /// Whether appends must wait. A full buffer always frees up once its frames are acknowledged and the due pages are
     /// stored.
     pub fn is_full(&self) -> bool {
-        let pending: usize = self.pending().map(Batch::encoded_len).sum();
-        pending + self.chunk_bytes() + self.page_bytes >= self.page_threshold() + HEADROOM
+        self.held_len() >= self.page_threshold() + HEADROOM
+    }
+
+    /// The bytes of memory that the records occupy.
+    pub fn held_len(&self) -> usize {
+        let closed: usize = self.unacknowledged.iter().map(|frame| frame.held_len()).sum();
+        let open = self.open_frame.as_ref().map_or(0, Batch::encoded_len);
+        closed + open + self.chunk_bytes() + self.page_bytes
     }
 
     /// Starts a new stream or skips forward to `position`. Fails if `position` is before the current end.
@@ -168,14 +179,44 @@ impl Buffer {
         cursor: Option<&[u8]>,
     ) -> Result<StreamPosition> {
         let Some(end) = self.end else {
-            return Err(fault::internal(
-                "a record was appended before a stream was started",
-            ));
+            return Err(not_started());
         };
         if bytes.is_empty() && cursor.is_none() && time <= self.last_time {
             return Ok(end);
         }
         self.push(end, time, bytes, cursor)
+    }
+
+    /// Adds a record of `len` bytes as a frame of its own.
+    pub fn append_compressed(
+        &mut self,
+        time: UnixMillis,
+        len: usize,
+        compressed: Vec<u8>,
+        cursor: &[u8],
+    ) -> Result<()> {
+        let Some(end) = self.end else {
+            return Err(not_started());
+        };
+        let range = StreamRange {
+            stream: end.stream,
+            start: end.offset,
+            end: end.offset.saturating_add(len as u64),
+            last_time: time.max(self.last_time),
+        };
+        if len > STREAM_RECORD_MAX || cursor.len() > STREAM_CURSOR_MAX || !range.is_valid() {
+            return Err(fault::internal("a compressed record is out of range"));
+        }
+        self.close_frame();
+        let record = CompressedRecord {
+            range,
+            cursor: cursor.to_vec(),
+            compressed,
+        };
+        self.unacknowledged
+            .push_back(Arc::new(Records::Compressed(record)));
+        (self.end, self.last_time) = (Some(range.end_position()), range.last_time);
+        Ok(())
     }
 
     fn push(
@@ -214,7 +255,8 @@ impl Buffer {
     /// Closes the open frame, and returns the total number of frames so far. Everything appended is durable once
     /// [`Self::acknowledged`] reaches that number.
     pub fn close_frame(&mut self) -> u64 {
-        self.unacknowledged.extend(self.open_frame.take().map(Arc::new));
+        let closed = self.open_frame.take().map(Records::Plain);
+        self.unacknowledged.extend(closed.map(Arc::new));
         self.acknowledged + self.unacknowledged.len() as u64
     }
 
@@ -232,12 +274,12 @@ impl Buffer {
     }
 
     /// Returns the next frame to send, unless too many are in flight. With `flush`, the open frame is closed and sent
-    /// once all others are acknowledged. The commits that arrive during one round trip therefore share a frame.
-    pub fn next_frame(&mut self, flush: bool) -> Option<Arc<Batch>> {
+    /// after the others, without waiting for their acknowledgement.
+    pub fn next_frame(&mut self, flush: bool) -> Option<Arc<Records>> {
         if self.in_flight >= FRAMES_IN_FLIGHT {
             return None;
         }
-        if flush && self.unacknowledged.is_empty() {
+        if flush && !self.has_unsent_frame() {
             self.close_frame();
         }
         let frame = Arc::clone(self.unacknowledged.get(self.in_flight)?);
@@ -268,7 +310,7 @@ impl Buffer {
         self.in_flight = 0;
         // `journal_end` ignores archived WAL segments. It may therefore be behind the acknowledged position if those
         // segments cover all acknowledged records.
-        let is_archived = self.is_wal && self.chunks.iter().all(|chunk| chunk.batch.range().is_empty());
+        let is_archived = self.is_wal && self.chunks.iter().all(|chunk| chunk.records.range().is_empty());
         let durable = self.durable.map(|range| range.end_position());
         let has_no_foreign_records = journal_end <= self.end;
         let has_acknowledged_records = journal_end >= durable || is_archived;
@@ -276,7 +318,7 @@ impl Buffer {
     }
 
     /// Records an acknowledged frame and merges it into the chunks, unless an archived WAL segment covers it.
-    fn add_acknowledged(&mut self, mut frame: Batch, now: UnixMillis) -> Result<()> {
+    fn add_acknowledged(&mut self, mut frame: Records, now: UnixMillis) -> Result<()> {
         let range = frame.range();
         match frame.cursor() {
             Some(cursor) => cursor.clone_into(&mut self.cursor),
@@ -290,22 +332,25 @@ impl Buffer {
         }
         let intervals = if range.is_empty() { IDLE_INTERVALS } else { 1 };
         let seal_at = now.saturating_add(self.interval_ms.saturating_mul(intervals));
-        let tail_bytes = frame.encoded_len() + FRAME_OVERHEAD;
-        match self.chunks.back_mut() {
-            Some(last) if last.batch.encoded_len() < CHUNK_TARGET && range.follows(&last.batch.range()) => {
-                last.batch.append(&frame)?;
+        let tail_bytes = frame.held_len() + FRAME_OVERHEAD;
+        if let Records::Plain(next) = &mut frame {
+            if let Some(last) = self.chunks.back_mut()
+                && let Records::Plain(batch) = &mut last.records
+                && batch.encoded_len() < CHUNK_TARGET
+                && range.follows(&batch.range())
+            {
+                batch.append(next)?;
                 last.tail_bytes += tail_bytes;
                 last.seal_at = last.seal_at.min(seal_at);
+                return Ok(());
             }
-            _ => {
-                frame.set_cursor(&self.cursor)?;
-                self.chunks.push_back(Chunk {
-                    batch: frame,
-                    tail_bytes,
-                    seal_at,
-                });
-            }
+            next.set_cursor(&self.cursor)?;
         }
+        self.chunks.push_back(Chunk {
+            records: frame,
+            tail_bytes,
+            seal_at,
+        });
         Ok(())
     }
 
@@ -319,7 +364,7 @@ impl Buffer {
         });
         self.archived = archived;
         self.chunks
-            .retain(|chunk| !is_covered(archived, &chunk.batch.range()));
+            .retain(|chunk| !is_covered(archived, &chunk.records.range()));
     }
 
     /// Makes every acknowledged record due for a page.
@@ -343,24 +388,24 @@ impl Buffer {
 
     /// Removes and returns the chunks of the next page, if one is due. They count against the memory limit until
     /// [`Self::page_stored`].
-    pub fn take_page(&mut self, now: UnixMillis) -> Option<Vec<Batch>> {
+    pub fn take_page(&mut self, now: UnixMillis) -> Option<Vec<Records>> {
         if !self.is_page_due(now) {
             return None;
         }
         // Contiguous chunks become one range entry, that is, one file of the page.
-        let (mut page, mut entry_count) = (Vec::<Batch>::new(), 0);
+        let (mut page, mut entry_count) = (Vec::<Records>::new(), 0);
         while self.page_bytes < STREAM_ENTRY_TARGET
             && entry_count < JOURNAL_PAGE_FILES
-            && let Some(Chunk { batch, .. }) = self.chunks.pop_front()
+            && let Some(Chunk { records, .. }) = self.chunks.pop_front()
         {
             let continues = page
                 .last()
-                .is_some_and(|last| batch.range().follows(&last.range()));
+                .is_some_and(|last| records.range().follows(&last.range()));
             if !continues {
                 entry_count += 1;
             }
-            self.page_bytes += batch.encoded_len();
-            page.push(batch);
+            self.page_bytes += records.plain_len();
+            page.push(records);
         }
         Some(page)
     }
@@ -369,16 +414,8 @@ impl Buffer {
         self.page_bytes = 0;
     }
 
-    /// The frames that are not acknowledged yet, including the open one.
-    fn pending(&self) -> impl Iterator<Item = &Batch> {
-        self.unacknowledged
-            .iter()
-            .map(|frame| &**frame)
-            .chain(&self.open_frame)
-    }
-
     fn chunk_bytes(&self) -> usize {
-        self.chunks.iter().map(|chunk| chunk.batch.encoded_len()).sum()
+        self.chunks.iter().map(|chunk| chunk.records.held_len()).sum()
     }
 
     fn page_threshold(&self) -> usize {
@@ -391,15 +428,20 @@ impl Buffer {
 }
 
 /// Merges the contiguous chunks of a page into range entries.
-pub(super) fn entries(page: Vec<Batch>) -> Result<Vec<Batch>> {
+pub(super) fn entries(page: Vec<Records>) -> Result<Vec<Batch>> {
     let mut entries: Vec<Batch> = Vec::new();
-    for chunk in page {
+    for records in page {
+        let chunk = records.into_batch()?;
         match entries.last_mut() {
             Some(last) if chunk.range().follows(&last.range()) => last.append(&chunk)?,
             _ => entries.push(chunk),
         }
     }
     Ok(entries)
+}
+
+fn not_started() -> Fault {
+    fault::internal("a record was appended before a stream was started")
 }
 
 /// Whether the archived range contains `range`. A heartbeat at the very end of the archived range is not covered,

@@ -6,17 +6,16 @@
 
 use super::{
     buffer,
-    sealing::{FileMetadata, PageFile, Sealing},
+    incoming::CompressedFile,
+    records::Records,
+    sealing::{Encoding, FileMetadata, PageFile, Sealing},
     session::{PageSession, is_session_ended},
     shared::{Shared, page_interval},
 };
 use crate::blocking::blocking;
-use holdfast_core::{ErrorKind, Fault, Result, StreamRange, fault, limits::INTERRUPTION_MAX};
+use holdfast_core::{ErrorKind, Fault, Result, StreamRange, UnixMillis, fault, limits::INTERRUPTION_MAX};
 use holdfast_net::retry::Backoff;
-use holdfast_repo::stream::Batch;
-use std::{
-    convert::Infallible, fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration,
-};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
 /// How often the age of the buffered records is checked.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,26 +57,22 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
     }
 }
 
-/// Archives the file at `path`.
-pub(super) async fn archive(shared: &Shared, name: ArchivedFile, path: &Path) -> Result<()> {
-    let path = path.to_owned();
-    let file = blocking(move || FinishedWal::open(name, &path)).await?;
+/// Archives files in one page.
+pub(super) async fn archive(shared: &Shared, files: Vec<ArchivedFile>) -> Result<()> {
     let backoff = Backoff::within(WAL_RETRY_TIMEOUT).at_most(WAL_RETRY_PAUSE_MAX);
-    store(
-        shared,
-        &shared.wal_sealing(),
-        &Arc::new(vec![file]),
-        PageContent::Wal,
-        backoff,
-    )
-    .await
+    // The files are compressed already.
+    let sealing = Sealing {
+        workers: 1,
+        ..shared.wal_sealing()
+    };
+    store(shared, &sealing, &Arc::new(files), PageContent::Wal, backoff).await
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageContent {
     /// Range entries, made from the buffered stream records.
     Ranges,
-    /// A finished WAL file.
+    /// Finished WAL files.
     Wal,
 }
 
@@ -201,7 +196,7 @@ struct RangeEntry {
     bytes: Vec<u8>,
 }
 
-fn encode(page: Vec<Batch>) -> Result<Vec<RangeEntry>> {
+fn encode(page: Vec<Records>) -> Result<Vec<RangeEntry>> {
     let entries = buffer::entries(page)?.into_iter();
     entries
         .map(|entry| {
@@ -222,11 +217,10 @@ impl PageFile for RangeEntry {
         self.bytes.len() as u64
     }
 
-    fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
-        let rest = usize::try_from(offset)
-            .ok()
-            .and_then(|offset| self.bytes.get(offset..));
-        io::Read::read_exact(&mut rest.unwrap_or_default(), out)
+    fn read_piece(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<Encoding> {
+        let piece = self.bytes.get(offset as usize..).and_then(|rest| rest.get(..len));
+        piece.ok_or(io::ErrorKind::UnexpectedEof)?.clone_into(out);
+        Ok(Encoding::Plain)
     }
 
     fn about(&self) -> Result<FileMetadata> {
@@ -234,50 +228,30 @@ impl PageFile for RangeEntry {
     }
 }
 
-/// Describes a file that is added to a journal.
+/// A file that a follower has received completely.
 pub struct ArchivedFile {
     pub name: String,
-    /// The lengths that a complete file can have.
-    pub lengths: std::ops::RangeInclusive<u64>,
+    pub content: CompressedFile,
+    /// When its source last wrote to it.
+    pub written_at: UnixMillis,
     /// The part of a stream that the file replaces.
-    pub covers: Option<holdfast_core::StreamRange>,
+    pub covers: Option<StreamRange>,
 }
 
-/// A WAL file that a follower has received completely and no longer writes to.
-struct FinishedWal {
-    name: String,
-    file: File,
-    len: u64,
-}
-
-impl FinishedWal {
-    fn open(ArchivedFile { name, lengths, .. }: ArchivedFile, path: &Path) -> Result<Self> {
-        let file = File::open(path).map_err(fault::io_at("open", path))?;
-        let len = file.metadata().map_err(fault::io_at("inspect", path))?.len();
-        if !lengths.contains(&len) {
-            return Err(fault::invalid(format!(
-                "cannot archive {} as {name}: its length of {len} bytes is wrong",
-                path.display()
-            )));
-        }
-        Ok(Self { name, file, len })
-    }
-}
-
-impl PageFile for FinishedWal {
+impl PageFile for ArchivedFile {
     fn name(&self) -> String {
         self.name.clone()
     }
 
     fn size(&self) -> u64 {
-        self.len
+        self.content.len()
     }
 
-    fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(out, offset)
+    fn read_piece(&self, offset: u64, _len: usize, out: &mut Vec<u8>) -> io::Result<Encoding> {
+        self.content.read_piece(offset, out).map(Encoding::Compressed)
     }
 
     fn about(&self) -> Result<FileMetadata> {
-        FileMetadata::of(&self.file, &self.name)
+        Ok(FileMetadata::written_at(self.written_at))
     }
 }

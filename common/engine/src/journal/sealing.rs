@@ -18,7 +18,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -38,10 +38,35 @@ pub trait PageFile: Sync {
     fn name(&self) -> String;
     /// Its length in bytes.
     fn size(&self) -> u64;
-    /// Fills `out` with the bytes at `offset`.
-    fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Replaces the content of `out` with the piece of `len` bytes at `offset`.
+    fn read_piece(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<Encoding>;
     /// Returns the file's metadata after it has been read. Fails if the file changed in the meantime.
     fn about(&self) -> Result<FileMetadata>;
+}
+
+/// The form in which a [`PageFile`] has supplied a piece.
+pub enum Encoding {
+    Plain,
+    Compressed(CompressedPiece),
+}
+
+/// What was determined about a piece when it was compressed.
+#[derive(Debug, Clone, Copy)]
+pub struct CompressedPiece {
+    pub(super) id: ChunkId,
+    pub(super) is_zeros: bool,
+}
+
+impl Encoding {
+    /// Reads an uncompressed piece of a file into `out`.
+    pub fn read_plain(file: &File, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<Self> {
+        if out.capacity() < len {
+            // In an unoptimised build, `resize` writes each byte separately.
+            *out = vec![0; len];
+        }
+        out.resize(len, 0);
+        file.read_exact_at(out, offset).map(|()| Self::Plain)
+    }
 }
 
 /// A file whose content has been uploaded to the controllers.
@@ -156,7 +181,7 @@ pub fn piece_lengths(len: u64) -> impl Iterator<Item = usize> {
 }
 
 /// Returns the length of every piece except the last. It depends only on the file's length.
-fn piece_len(len: u64) -> u64 {
+pub(super) fn piece_len(len: u64) -> u64 {
     len.div_ceil(PIECES_PER_FILE).clamp(PIECE_MIN, CHUNK_MAX as u64)
 }
 
@@ -184,8 +209,10 @@ impl Sealing {
         let mut ids = Vec::new();
         let mut raw = Vec::new();
         for piece in pieces_of(0, file.size()) {
-            read_piece(file, piece, &mut raw)?;
-            ids.push(self.keys.data_id(&raw));
+            ids.push(match read_piece(file, piece, &mut raw)? {
+                Encoding::Plain => self.keys.data_id(&raw),
+                Encoding::Compressed(compressed) => compressed.id,
+            });
         }
         Ok(journal_content(&self.keys, file.size(), &ids))
     }
@@ -258,20 +285,26 @@ impl<F: PageFile> SealingRun<'_, F> {
     fn seal_pieces(&self, full_packs: &SyncSender<PackWriter>) -> Result<()> {
         let keys = &self.sealing.keys;
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
-        let mut raw = Vec::new();
+        let mut content = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {
             let index = self.next_piece.fetch_add(1, Ordering::Relaxed);
             let Some(piece) = self.pieces.get(index) else {
                 break;
             };
-            read_piece(self.files[piece.file], *piece, &mut raw)?;
-            let id = keys.data_id(&raw);
+            let encoding = read_piece(self.files[piece.file], *piece, &mut content)?;
+            let (id, is_zeros) = match encoding {
+                Encoding::Plain => (keys.data_id(&content), zeros::is_zeros(&content)),
+                Encoding::Compressed(piece) => (piece.id, piece.is_zeros),
+            };
             self.ids.lock()[index] = id;
-            if zeros::is_zeros(&raw) {
-                self.zero_chunks.lock().insert(id, raw.len());
+            if is_zeros {
+                self.zero_chunks.lock().insert(id, piece.len);
                 continue;
             }
-            let blob = sealer.seal_data(id, &raw)?;
+            let blob = match encoding {
+                Encoding::Plain => sealer.seal_data(id, &content)?,
+                Encoding::Compressed(_) => sealer.seal_parts(id, piece.len, &content)?,
+            };
             let mut open_pack = self.open_pack.lock();
             if open_pack.is_empty() {
                 *open_pack = PackWriter::new(keys.vault(), std::mem::take(&mut *self.spare.lock()));
@@ -389,13 +422,8 @@ fn root_tree(name: &str, len: u64, metadata: FileMetadata, content: holdfast_rep
     }
 }
 
-fn read_piece(file: &impl PageFile, piece: Piece, raw: &mut Vec<u8>) -> Result<()> {
-    if raw.capacity() < piece.len {
-        // In an unoptimised build, `resize` writes each byte separately.
-        *raw = vec![0; piece.len];
-    }
-    raw.resize(piece.len, 0);
-    file.read_into(raw, piece.offset)
+fn read_piece(file: &impl PageFile, piece: Piece, out: &mut Vec<u8>) -> Result<Encoding> {
+    file.read_piece(piece.offset, piece.len, out)
         .map_err(fault::io_at("read", file.name().as_ref()))
 }
 
@@ -419,10 +447,10 @@ mod tests {
             4 * PIECE_MIN
         }
 
-        fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
-            out.fill(0);
+        fn read_piece(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<Encoding> {
+            *out = vec![0; len];
             out[0] = if offset == 0 { self.0 } else { 0 };
-            Ok(())
+            Ok(Encoding::Plain)
         }
 
         fn about(&self) -> Result<FileMetadata> {

@@ -27,6 +27,8 @@ use tonic::Streaming;
 
 /// How long an asynchronous writer collects records for one frame.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+/// A request accepts no more frames once it has this many bytes.
+const REQUEST_TARGET: usize = 2 << 20;
 /// Timeout for a response. A controller whose stream tail is full waits 60 seconds before it reports that.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum pause between attempts to reconnect. It is short because synchronous commits are waiting.
@@ -69,7 +71,11 @@ impl AppendCall {
         session: Arc<Session>,
         options: WriterOptions,
     ) -> Result<Self> {
-        let connection = connect(&journal.state.addresses, &journal.tls, &ConnectOptions::default()).await?;
+        let connect_options = ConnectOptions {
+            delays_commits: options.is_synchronous,
+            ..ConnectOptions::default()
+        };
+        let connection = connect(&journal.state.addresses, &journal.tls, &connect_options).await?;
         let (requests, queued) = mpsc::channel(FRAMES_IN_FLIGHT + 1);
         let first = AppendStreamRequest {
             session: Some(session.reference.clone()),
@@ -185,14 +191,7 @@ async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) ->
     // Whether to send a frame that is not full yet: always for a synchronous writer, and otherwise once per tick.
     let mut flush = true;
     loop {
-        loop {
-            let next = shared.buffer.lock().next_frame(flush);
-            let Some(batch) = next else { break };
-            let request = AppendStreamRequest {
-                frames: vec![codec.seal(&batch)?.to_bytes().into()],
-                ..AppendStreamRequest::default()
-            };
-            drop(batch);
+        while let Some(request) = next_request(shared, codec, flush)? {
             // This never waits, because the channel holds more than `FRAMES_IN_FLIGHT` frames. If the channel is
             // closed, the response stream reports why.
             let _ = call.requests.send(request).await;
@@ -220,6 +219,20 @@ async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) ->
             }
         }
     }
+}
+
+/// Seals the frames that are ready. Those in one request share one sync at the controllers.
+fn next_request(shared: &Shared, codec: &mut FrameCodec, flush: bool) -> Result<Option<AppendStreamRequest>> {
+    let mut request = AppendStreamRequest::default();
+    let mut len = 0;
+    while len < REQUEST_TARGET {
+        let next = shared.buffer.lock().next_frame(flush);
+        let Some(records) = next else { break };
+        let frame = records.seal(codec)?.to_bytes();
+        len += frame.len();
+        request.frames.push(frame.into());
+    }
+    Ok((len > 0).then_some(request))
 }
 
 fn ended_early() -> Fault {

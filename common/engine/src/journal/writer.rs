@@ -4,7 +4,7 @@
 //! resumes reading its source after a restart.
 
 use super::{
-    ArchivedFile, pages,
+    ArchivedFile, IncomingFile, pages,
     resume::{self, Resume},
     sender::{self, AppendCall},
     session::{Journal, WriterProgress, within},
@@ -104,6 +104,38 @@ impl StreamWriter {
         Ok(end)
     }
 
+    /// As [`Self::append_at`], for `len` bytes that an [`IncomingFile`] has compressed. They are sent by
+    /// [`Self::send_now`], or after a short time.
+    pub async fn append_compressed(
+        &self,
+        time: UnixMillis,
+        len: usize,
+        mut compressed: Vec<u8>,
+        cursor: &[u8],
+    ) -> Result<()> {
+        let appended = self.shared.wait_for(|buffer| {
+            (!buffer.is_full())
+                .then(|| buffer.append_compressed(time, len, std::mem::take(&mut compressed), cursor))
+        });
+        appended.await?
+    }
+
+    /// Sends everything appended so far, without waiting for more.
+    pub fn send_now(&self) {
+        self.shared.buffer.lock().close_frame();
+        self.wake_sender();
+    }
+
+    /// The bytes of memory that the records occupy until a page or an archived file has them.
+    pub fn held_len(&self) -> usize {
+        self.shared.buffer.lock().held_len()
+    }
+
+    /// Prepares to receive files of `len` bytes for [`Self::archive`]. `dir` receives temporary files.
+    pub fn incoming_file(&self, dir: &Path, len: u64) -> Result<IncomingFile> {
+        IncomingFile::new(&self.shared.wal_sealing(), dir, len)
+    }
+
     /// Changes the cursor without appending any bytes.
     pub async fn set_cursor(&self, cursor: &[u8]) -> Result<()> {
         self.append(&[], Some(cursor)).await.map(drop)
@@ -154,19 +186,19 @@ impl StreamWriter {
         self.shared.failure()
     }
 
-    /// Archives the finished WAL file at `path`, bypassing the spool, and discards the buffered records that it covers.
+    /// Archives finished WAL files in one page, bypassing the spool, and discards the buffered records that they cover.
     ///
     /// # Errors
-    /// `Conflict` if the journal has different content under that name, or the reason why it could not be stored.
-    pub async fn archive(&self, file: ArchivedFile, path: &Path) -> Result<()> {
+    /// `Conflict` if the journal has different content under a name, or the reason why the files could not be stored.
+    pub async fn archive(&self, files: Vec<ArchivedFile>) -> Result<()> {
         // Flush first, because the controllers refuse frames inside a segment that is already stored.
         self.flush().await?;
-        let covers = file.covers;
-        pages::archive(&self.shared, file, path).await?;
-        if let Some(range) = covers {
+        let covered = Vec::from_iter(files.iter().filter_map(|file| file.covers));
+        pages::archive(&self.shared, files).await?;
+        for range in covered {
             self.shared.buffer.lock().cover(range);
-            self.shared.progress.notify_waiters();
         }
+        self.shared.progress.notify_waiters();
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Stream frames. A frame is a batch of stream records that is compressed and encrypted. Its journal and its position
 //! in the stream are authenticated, so it cannot be opened anywhere else.
 
-use super::batch::Batch;
+use super::{batch::Batch, compressed::CompressedRecord};
 use crate::{
     blob::TAG_LEN,
     codec::{Reader, put_bytes, put_range},
@@ -115,40 +115,59 @@ impl FrameCodec {
         body.clear();
         body.reserve_exact(batch.encoded_len());
         batch.encode_body(body)?;
-        if body.len() > BODY_MAX {
+        if body.len() >= COMPRESS_MIN {
+            let compressed = self.compressor.compress(body);
+            let compressed = compressed.map_err(|_| RepoError::Primitive("the compressor"))?;
+            if compressed.len() + body.len() / MIN_SAVINGS_DIVISOR < body.len() {
+                return self.encrypt(batch.range(), ZSTD, self.body.len(), &[&compressed]);
+            }
+        }
+        self.encrypt(batch.range(), RAW, self.body.len(), &[&self.body])
+    }
+
+    /// Like [`Self::seal`], without compressing the record's bytes again.
+    pub fn seal_compressed(&mut self, record: &CompressedRecord) -> Result<Frame, RepoError> {
+        let prefix = record.encode_prefix();
+        let compressed = self.compressor.compress(&prefix);
+        let compressed = compressed.map_err(|_| RepoError::Primitive("the compressor"))?;
+        let raw_len = prefix.len().saturating_add(record.range.len() as usize);
+        self.encrypt(record.range, ZSTD, raw_len, &[&compressed, &record.compressed])
+    }
+
+    /// Encrypts the concatenation of `parts`, which is a body of `raw_len` bytes in the encoding `codec`.
+    fn encrypt(
+        &self,
+        range: StreamRange,
+        codec: u8,
+        raw_len: usize,
+        parts: &[&[u8]],
+    ) -> Result<Frame, RepoError> {
+        let coded_len: usize = parts.iter().map(|part| part.len()).sum();
+        if raw_len.max(coded_len) > BODY_MAX {
             return Err(RepoError::TooLarge {
                 what: FRAME_LABEL,
                 limit: STREAM_FRAME_MAX,
             });
         }
         let mut header = Header {
-            codec: RAW,
+            codec,
             epoch: self.keys.current_epoch(),
-            raw_len: body.len() as u32,
+            raw_len: raw_len as u32,
             salt: [0; SALT_LEN],
         };
         rand::fill(&mut header.salt).map_err(|_| RepoError::Primitive("the random number generator"))?;
-        if body.len() >= COMPRESS_MIN {
-            let compressed = self.compressor.compress(body);
-            let compressed = compressed.map_err(|_| RepoError::Primitive("the compressor"))?;
-            if compressed.len() + body.len() / MIN_SAVINGS_DIVISOR < body.len() {
-                header.codec = ZSTD;
-                body.clone_from(&compressed);
-            }
-        }
-        let range = batch.range();
-        let mut sealed = Vec::with_capacity(HEADER_LEN + body.len() + TAG_LEN);
+        let mut sealed = Vec::with_capacity(HEADER_LEN + coded_len + TAG_LEN);
         header.encode(&mut sealed);
         let associated = self.associated_data(&sealed, &range);
+        parts.iter().for_each(|part| sealed.extend_from_slice(part));
         let key = self.keys.frame_key(header.epoch, &header.salt)?;
         let tag = cipher(&key)?
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(NONCE),
                 Aad::from(&associated),
-                &mut self.body,
+                &mut sealed[HEADER_LEN..],
             )
             .map_err(|_| RepoError::Primitive("the cipher"))?;
-        sealed.extend_from_slice(&self.body);
         sealed.extend_from_slice(tag.as_ref());
         Ok(Frame { range, sealed })
     }

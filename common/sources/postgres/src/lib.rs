@@ -79,7 +79,7 @@ pub use settings_file::SettingsFile;
 pub use streaming::{
     replication::{Authentication, ServerIdentity, ServerMessage, standby_status},
     start::{StreamStart, streamed_leg},
-    streamed::{StreamedSegment, StreamedWal, segment_size_of, segments_of_range},
+    streamed::{StreamedSegment, StreamedWal, UNARCHIVED_SEGMENTS_MAX, segment_size_of, segments_of_range},
 };
 pub use version::{PAGE_LEN, PgVersion};
 pub use wal::{

@@ -86,13 +86,36 @@ fn records_collect_in_one_frame_while_the_window_is_full() {
         buffer.append(20, b"y", None).unwrap();
         assert!(buffer.next_frame(true).is_none());
     }
-    assert_eq!((buffer.durable(), buffer.lag()), (None, 104));
+    let sent = FRAMES_IN_FLIGHT as u64;
+    assert_eq!((buffer.durable(), buffer.lag()), (None, sent + 100));
     buffer.acknowledge(2, 30).unwrap();
     assert_eq!(buffer.durable().unwrap().end, 2);
-    assert!(buffer.next_frame(true).is_none());
-    buffer.acknowledge(2, 30).unwrap();
-    assert_eq!(buffer.next_frame(true).unwrap().range(), range(1, 4, 104, 20));
-    assert!(buffer.acknowledge(2, 30).is_err());
+    assert_eq!(
+        buffer.next_frame(true).unwrap().range(),
+        range(1, sent, sent + 100, 20)
+    );
+    assert!(buffer.acknowledge(sent, 30).is_err());
+}
+
+#[test]
+fn compressed_records_join_the_others_in_a_range_entry() {
+    let mut buffer = started(true);
+    let bytes = vec![7; MIB as usize];
+    let compressed = zstd::bulk::compress(&bytes, 1).unwrap();
+    buffer.append(10, b"plain", None).unwrap();
+    buffer
+        .append_compressed(20, bytes.len(), compressed, b"second")
+        .unwrap();
+    buffer.append(30, b"last", None).unwrap();
+    acknowledge_all(&mut buffer, 30);
+    assert!(buffer.held_len() < 1000);
+    let [entry] = &seal(&mut buffer, DAY).concat()[..] else {
+        panic!("the records are contiguous");
+    };
+    let records = entry.records().filter(|record| !record.bytes.is_empty());
+    let records = Vec::from_iter(records.map(|record| (record.time, record.bytes)));
+    assert!(records == [(10, &b"plain"[..]), (20, &bytes), (30, b"last")]);
+    assert_eq!(entry.cursor(), Some(&b"second"[..]));
 }
 
 #[test]

@@ -7,8 +7,10 @@ use crate::segment::{Segment, SegmentSize};
 use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_ranges};
 use holdfast_job::wal::{Lsn, TimelineId};
 
-/// Maximum number of segments considered at the end of a span. The agent's archiving is at most two segments
-/// behind, so earlier segments should exist as files. If they do not, they count as missing.
+/// Maximum number of finished segments that are only in a stream, because the agent has yet to archive them.
+pub const UNARCHIVED_SEGMENTS_MAX: u64 = 5;
+/// Maximum number of segments considered at the end of a span. It exceeds [`UNARCHIVED_SEGMENTS_MAX`], so
+/// earlier segments should exist as files. If they do not, they count as missing.
 const SPAN_SEGMENTS_MAX: u64 = 8;
 /// The times of overlapping ranges may be out of order by this much without a wrong date.
 const TIME_SKEW_MAX_MS: u64 = 3600 * 1000;

@@ -86,6 +86,15 @@ impl WalCheck {
         })
     }
 
+    /// The end of the last replayable record.
+    pub(crate) fn replayable_end(&self) -> Option<Lsn> {
+        self.last_record.map(|last| Lsn(last.end))
+    }
+
+    pub(crate) fn has_chain_ended(&self) -> bool {
+        self.chain_ended_in.is_some()
+    }
+
     fn last_record_start(&self) -> u64 {
         self.last_record.map_or(self.replay_start, |last| last.start)
     }

@@ -117,6 +117,16 @@ impl WalSurvey {
         self.check.as_ref()?.wal_break()
     }
 
+    /// Returns the end of the last record that replay would apply, if checking is enabled.
+    pub fn replayable_end(&self) -> Option<Lsn> {
+        self.check.as_ref()?.replayable_end()
+    }
+
+    /// Whether checking has found the record at which replay would end.
+    pub fn has_replay_ended(&self) -> bool {
+        self.check.as_ref().is_some_and(WalCheck::has_chain_ended)
+    }
+
     /// Starts the next segment.
     pub fn begin(&mut self, segment: Segment) {
         self.pages = Pages::new(segment);

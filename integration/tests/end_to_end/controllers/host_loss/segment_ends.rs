@@ -20,13 +20,25 @@ const DELAY_MAX_MS: u64 = 60;
 
 #[test]
 fn kills_around_segment_ends_lose_no_commit_and_leave_no_hole() {
+    kill_around_segment_ends("sync");
+}
+
+#[test]
+fn kills_of_an_asynchronous_stream_lose_nothing_that_was_stored_and_leave_no_hole() {
+    kill_around_segment_ends("async");
+}
+
+fn kill_around_segment_ends(mode: &str) {
     let mut rng = Rng::new(seed::of_run("segment_ends"));
     let mut cluster = Cluster::start();
     let mut members = Members::three(&mut cluster);
-    let mut world = Archiving::start_streaming(cluster, "sync", "");
+    let mut world = Archiving::start_streaming(cluster, mode, "wal_keep_size = 512MB");
     create_tables(&world.server);
-    restart_synchronous(&mut world.server);
-    wait_synchronous(&world.server);
+    let is_synchronous = mode == "sync";
+    if is_synchronous {
+        restart_synchronous(&mut world.server);
+        wait_synchronous(&world.server);
+    }
     wait::until("a backup", || {
         (world.cluster.backup(SOURCE).code == 0).then_some(())
     });
@@ -50,11 +62,17 @@ fn kills_around_segment_ends_lose_no_commit_and_leave_no_hole() {
         members.start(&world.cluster, &leader);
         let _ = world.cluster.wait_in_sync();
 
+        // An asynchronous stream vouches only for the commits before the position that it reports.
+        let stored = (!is_synchronous).then(|| {
+            let ids = world.server.query("SELECT id FROM commits");
+            world.wait_streamed();
+            Vec::from_iter(ids.lines().map(|id| id.parse::<u64>().unwrap()))
+        });
         wait_for_segment_end(&world.cluster, &mut rng);
         world.cluster.kill_agent(AGENT);
         world.server.kill();
         let _ = load.join().unwrap();
-        let committed = logged_commits(&logs, first_id);
+        let committed = stored.unwrap_or_else(|| logged_commits(&logs, first_id));
         assert!(!committed.is_empty(), "round {round} acknowledged nothing");
         acknowledged.extend(committed);
         let copy = start_copy(&world.cluster, world.base.path(), "copy", &["restore", SOURCE]);
@@ -64,7 +82,10 @@ fn kills_around_segment_ends_lose_no_commit_and_leave_no_hole() {
 
         world.server.start();
         world.cluster.start_agent(AGENT, None);
-        wait_synchronous(&world.server);
+        match is_synchronous {
+            true => wait_synchronous(&world.server),
+            false => world.wait_streamed(),
+        }
     }
     let segments = count_contiguous_segments(&world);
     println!(

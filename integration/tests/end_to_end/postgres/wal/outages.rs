@@ -120,7 +120,10 @@ fn an_asynchronous_agent_advances_its_slot_without_counting_as_a_standby() {
     server.execute("CREATE TABLE unstored ()");
     let unstored = slot_has_reached(&server.query("SELECT pg_current_wal_flush_lsn()"));
     switch_segment(server);
-    wait_for(server, "NOT active FROM pg_replication_slots");
+    wait_for(
+        server,
+        &format!("NOT EXISTS (SELECT FROM pg_stat_replication WHERE application_name = '{SLOT}')"),
+    );
     assert_eq!(server.query(&format!("SELECT {unstored}")), "f");
     fixture.cluster.controller().resume();
     wait_for(server, &unstored);

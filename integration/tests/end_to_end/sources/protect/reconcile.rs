@@ -295,7 +295,7 @@ fn recovered_servers_are_protected_on_a_rebuilt_host_and_on_new_ones() {
             (2, 2)
         );
         wait::until("the stream of WAL", || {
-            (server.query("SELECT max(state) FROM pg_stat_replication") == "streaming").then_some(())
+            (server.number("SELECT count(replay_lsn) FROM pg_stat_replication") > 0).then_some(())
         });
         assert_eq!(
             server.query("SELECT count(*), pg_postmaster_start_time() FROM t"),

@@ -310,11 +310,6 @@ impl ReplicationConnection {
         }
     }
 
-    /// Whether bytes of another message have been read from the socket.
-    pub(super) fn has_input(&self) -> bool {
-        !self.input.is_empty()
-    }
-
     /// The next message, if all of it has arrived.
     pub fn buffered_message(&mut self) -> Result<Option<Bytes>> {
         let len = ServerMessage::complete_len(&self.input)?;

@@ -1,23 +1,23 @@
 //! WAL streaming: follows a source's primary through a physical replication slot.
 //!
-//! This file watches the server and manages the slot. `stream/transfer.rs` decides which WAL to request, and
-//! `stream/receiver.rs` stores it. A *run* is one attempt to stream, which lasts until an error or a stop. Every run
+//! This file watches the server and manages the slot. `stream/transfer.rs` decides which WAL to request, `receiver.rs`
+//! or `reader.rs` gets it, and `store.rs` stores it. A *run* is one attempt to stream, which lasts until an error or a stop. Every run
 //! resumes from the end of the source's journal.
 
 mod archiver;
 mod concerns;
 mod fork;
 mod member;
-mod pacing;
 mod password;
 mod patroni;
+mod reader;
 mod receiver;
 mod retention;
-mod segment_file;
 mod slot;
+mod store;
 mod temporary_slot;
 mod transfer;
-mod withheld;
+mod wal_files;
 
 pub(super) use concerns::format_finding;
 pub(super) use slot::{AUXILIARY_NAME, drop_slot};
@@ -42,6 +42,7 @@ use holdfast_engine::{
     follow::{FollowerContext, FollowerState},
     job_context::JobContext,
     journal::{Resume, StreamWriter, WriterOptions},
+    resources::cgroup::Groups,
     selection::check_allowed,
 };
 use holdfast_postgres::{ServerIdentity, StandbyNames};
@@ -58,7 +59,9 @@ use std::{
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use transfer::{Transfer, superseded};
+use wal_files::WalFiles;
 
+const AGENT_UNIT: &str = "holdfast-agent.service";
 /// How often the server's settings and the slot are checked while streaming synchronously.
 const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
 /// How often the server's settings and the slot are checked while streaming asynchronously.
@@ -276,6 +279,10 @@ impl FollowerRun<'_> {
     async fn monitor(&self) {
         let is_synchronous = self.follower.is_synchronous;
         loop {
+            // Commits must not wait for CPU time. systemd resets the weight whenever it is reloaded.
+            if is_synchronous {
+                Groups::of_this_process().restore_cpu_weight(AGENT_UNIT);
+            }
             sleep(if is_synchronous {
                 SYNCHRONOUS_POLL
             } else {
@@ -394,7 +401,15 @@ impl FollowerRun<'_> {
         let is_own = |dir: &PathBuf| {
             !self.settings.files.is_isolated() || mapping::check_slot(dir, &self.slot_name).is_ok()
         };
-        let wal_dir = data_dir.filter(is_own).map(|dir| dir.join("pg_wal"));
+        let data_dir = data_dir.filter(is_own);
+        // A mapped directory may be a network mount, whose cache can show outdated content. Patroni would drop the slot
+        // between two reads. A temporary slot ends before the checkpoint of a shutdown, which could remove unread WAL.
+        let may_read_files = !is_synchronous
+            && (view.keeps_wal || slot.temporary().is_none())
+            && !self.settings.files.is_isolated()
+            && patroni_finding(view, &self.slot_name).is_none();
+        let files = (data_dir.as_deref().filter(|_| may_read_files))
+            .and_then(|dir| WalFiles::open(dir, &self.slot_name));
         let transfer = Transfer {
             context: self.context,
             settings: &settings,
@@ -407,7 +422,8 @@ impl FollowerRun<'_> {
             identity,
             history,
             segment_size: view.segment_size,
-            wal_dir,
+            wal_dir: data_dir.map(|dir| dir.join("pg_wal")),
+            files,
         };
         // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
         // detected.

@@ -13,6 +13,8 @@ use holdfast_integration::{
 use std::fs;
 
 const PAUSE_FILE: &str = "pause";
+/// With `wal_keep_size`, the agent reads the WAL from `pg_wal`.
+const READ_FROM_FILES: &str = "fsync = off\nwal_keep_size = 64MB";
 
 fn wait_for_file(fixture: &Archiving, name: &String) {
     wait::until(name, || fixture.archived_names().contains(name).then_some(()));
@@ -33,7 +35,8 @@ fn kill_while_archiving(mode: &str) {
         env: vec![("HOLDFAST_TEST_PAUSE_ARCHIVE".into(), PAUSE_FILE.into())],
         ..Options::default()
     });
-    let mut fixture = Archiving::start_streaming(cluster, mode, "statement_timeout = 100s");
+    let mut fixture =
+        Archiving::start_streaming(cluster, mode, "statement_timeout = 100s\nwal_keep_size = 64MB");
     let (server, pause) = (&fixture.server, fixture.cluster.dir().join(PAUSE_FILE));
     server.execute(CREATE_TABLE);
     if mode == "sync" {
@@ -72,7 +75,7 @@ fn kill_while_archiving(mode: &str) {
 
 #[test]
 fn an_asynchronous_stream_stores_commits_and_advances_its_slot_under_load() {
-    let fixture = Archiving::start_streaming(Cluster::start(), "async", "fsync = off");
+    let fixture = Archiving::start_streaming(Cluster::start(), "async", READ_FROM_FILES);
     let server = &fixture.server;
     server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
@@ -97,7 +100,7 @@ fn the_end_of_a_burst_is_stored_when_the_server_becomes_idle_or_shuts_down() {
     // Fills several segments quickly with small commits, and ends inside one.
     const BURST: &str = "DO $$ BEGIN FOR n IN 1..230 LOOP
         PERFORM pg_logical_emit_message(true, 'burst', repeat('x', 16000)), pg_sleep(0.002); COMMIT; END LOOP; END $$";
-    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "fsync = off");
+    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", READ_FROM_FILES);
     fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.execute(BURST);
@@ -111,14 +114,63 @@ fn the_end_of_a_burst_is_stored_when_the_server_becomes_idle_or_shuts_down() {
 
     fixture.server.execute(BURST);
     insert_word(&fixture.server, "b");
-    wait_for(
-        &fixture.server,
-        "max(sent_lsn) >= pg_current_wal_flush_lsn() FROM pg_stat_replication",
-    );
     fixture.server.stop();
+    wait_for_words(&fixture, "ab");
+}
+
+#[test]
+fn the_wal_of_a_server_that_has_stopped_is_stored_to_its_end() {
+    let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = 64MB");
+    fixture.server.execute(CREATE_TABLE);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    for (mode, word, expected) in [("fast", "a", "a"), ("immediate", "b", "ab")] {
+        fixture.wait_streamed();
+        // The agent cannot ask the server for this WAL, which continues in another segment.
+        fixture.cluster.agent_process(AGENT).suspend();
+        switch_segment(&fixture.server);
+        insert_word(&fixture.server, word);
+        fixture.server.stop_with(mode);
+        fixture.cluster.agent_process(AGENT).resume();
+        wait_for_words(&fixture, expected);
+        fixture.server.start();
+    }
+    // The server continues exactly what was stored.
+    insert_word(&fixture.server, "c");
+    fixture.wait_streamed();
+    assert_eq!(restored_words(&fixture, "continued", &[]), "abc");
+}
+
+#[test]
+fn the_segments_of_a_busy_server_share_pages() {
+    const FILL: &str = "DO $$ BEGIN FOR n IN 1..1200 LOOP
+        PERFORM pg_logical_emit_message(true, 'fill', repeat(md5(n::text), 500)), pg_sleep(0.002); COMMIT; END LOOP; END $$";
+    let fixture = Archiving::start_streaming(Cluster::start(), "async", READ_FROM_FILES);
+    fixture.server.execute(CREATE_TABLE);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let agent = fixture.cluster.agent_process(AGENT);
+    let count_pages = || {
+        agent
+            .lines()
+            .iter()
+            .filter(|line| line.contains("stream-archive"))
+            .count()
+    };
+    let (pages_before, files_before) = (count_pages(), fixture.archived_names().len());
+    fixture.server.execute(FILL);
+    insert_word(&fixture.server, "a");
+    wait_for_file(&fixture, &switch_segment(&fixture.server));
+    let (pages, files) = (
+        count_pages() - pages_before,
+        fixture.archived_names().len() - files_before,
+    );
+    assert!((1..files).contains(&pages), "{files} files in {pages} pages");
+    assert_eq!(restored_words(&fixture, "copy", &[]), "a");
+}
+
+fn wait_for_words(fixture: &Archiving, expected: &str) {
     let mut attempts = 0..;
     wait::until("the last commit to be stored", || {
-        let name = format!("stopped{}", attempts.next()?);
-        (restored_words(&fixture, &name, &[]) == "ab").then_some(())
+        let name = format!("{expected}{}", attempts.next()?);
+        (restored_words(fixture, &name, &[]) == expected).then_some(())
     });
 }

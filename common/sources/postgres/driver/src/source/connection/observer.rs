@@ -37,12 +37,15 @@ impl ReplicationConnection {
         with_timeout(self.send(&out)).await
     }
 
-    /// Advances a slot that no other connection uses. The stream ends before the server has sent any WAL.
-    pub async fn advance_slot(&mut self, slot: &str, stored: Lsn) -> Result<()> {
+    /// Reports positions without receiving WAL, and advances `slot` to `stored`. No other connection may use the slot.
+    pub async fn report_once(&mut self, slot: Option<&str>, received: Lsn, stored: Lsn) -> Result<()> {
         let mut out = BytesMut::new();
-        let command = format!("START_REPLICATION SLOT {slot} PHYSICAL {stored}");
+        let slot = slot.map(|slot| format!("SLOT {slot} ")).unwrap_or_default();
+        // The stream ends before the server has sent any WAL.
+        let command = format!("START_REPLICATION {slot}PHYSICAL {received}");
         frontend::query(&command, &mut out).map_err(connection_error)?;
-        out.extend(advance_messages(stored));
+        out.extend(standby_status(stored, SystemClock.wall(), false));
+        out.extend(progress_message(received, stored, false));
         frontend::copy_done(&mut out);
         with_timeout(async {
             self.send(&out).await?;

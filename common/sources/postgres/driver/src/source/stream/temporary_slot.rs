@@ -74,7 +74,7 @@ async fn hold(
         let stored = *positions.borrow_and_update();
         match stored {
             Lsn::ZERO => drop(connection.identify().await?),
-            _ => connection.advance_slot(name, stored).await?,
+            _ => connection.report_once(Some(name), stored, stored).await?,
         }
     }
 }

@@ -5,11 +5,12 @@
 //! journal's stream is the timeline's number, and an offset in the stream is an LSN.
 
 use super::{
-    archiver::{Archiver, BACKLOG_MAX, archive_from_stream},
-    pacing::Pacing,
-    receiver::{EndReason, Overlap, Progress, Receiver, diverged},
-    segment_file::SegmentFile,
+    archiver::archive_from_stream,
+    reader::Reader,
+    receiver::Receiver,
+    store::{Destination, EndReason, Overlap, Progress, WalStore, diverged},
     temporary_slot::TemporarySlot,
+    wal_files::WalFiles,
 };
 use crate::{
     config::ServerSettings,
@@ -23,25 +24,25 @@ use holdfast_core::{
 };
 use holdfast_engine::{
     follow::{FollowerContext, Gap},
-    journal::{Resume, StreamWriter, wire, within},
+    journal::{ArchivedFile, Resume, StreamWriter, wire, within},
     remote::data_client,
 };
 use holdfast_net::{
     client::{ConnectOptions, connect},
-    durable,
     status::from_status,
 };
 use holdfast_postgres::{
-    Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId, WalFile,
-    streamed_leg,
+    Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId,
+    UNARCHIVED_SEGMENTS_MAX, WalFile, streamed_leg,
 };
 use holdfast_proto::v1::FindJournalRequest;
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
-use tokio::time::Instant;
+use std::{collections::BTreeMap, io::Cursor, path::PathBuf, time::Duration};
 
 /// Number of attempts to use a busy slot, and the pause between them.
 const SLOT_BUSY_ATTEMPTS: usize = 20;
 const SLOT_BUSY_PAUSE: Duration = Duration::from_millis(250);
+/// The files with unencrypted WAL that an agent of version 0.4.0 leaves if it is killed.
+const LEFTOVER_FILES: [&str; 2] = ["segment", "segment.odd"];
 /// Timeout for the controllers to list files.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -61,14 +62,18 @@ pub(super) struct Transfer<'a> {
     pub identity: ServerIdentity,
     pub history: TimelineHistory,
     pub segment_size: SegmentSize,
-    /// The server's `pg_wal`, if the agent can read it.
+    /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<PathBuf>,
+    /// Set if the WAL of the current timeline is read from the server's files.
+    pub files: Option<WalFiles>,
 }
 
 impl Transfer<'_> {
     /// Streams until an error occurs.
     pub async fn run(&self, mut connection: ReplicationConnection) -> Result<()> {
-        SegmentFile::remove_leftovers(&self.context.dir);
+        for name in LEFTOVER_FILES {
+            let _ = std::fs::remove_file(self.context.dir.join(name));
+        }
         self.archive_backlog().await?;
         let (mut from, overlap) = self.start_position()?;
         self.check_current_segment(&mut connection).await?;
@@ -79,6 +84,14 @@ impl Transfer<'_> {
             server_end: self.identity.position,
             complete_at: self.resume.as_ref().map(|resume| resume.time),
         };
+        let destination = Destination {
+            context: self.context,
+            writer: &self.writer,
+            is_synchronous: self.is_synchronous,
+            slot: self.slot,
+            temporary_slot: self.temporary_slot.as_ref(),
+            wal_dir: self.wal_dir.as_deref(),
+        };
         let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
         loop {
             let leg = streamed_leg(&self.history, from, self.segment_size);
@@ -87,28 +100,12 @@ impl Transfer<'_> {
                 self.archive_histories(&mut connection, timeline).await?;
             }
             tracing::info!(source = %self.context.source, %timeline, %from, "streaming WAL");
-            let receiver = Receiver {
-                context: self.context,
-                writer: &self.writer,
-                durable: self.writer.durable(),
-                progress: &mut progress,
-                connection,
-                leg,
-                file: SegmentFile::create(&self.context.dir, self.segment_at(from))?,
-                wal_dir: self.wal_dir.as_deref(),
-                last_reply: Instant::now(),
-                slot: self.slot,
-                temporary_slot: self.temporary_slot.as_ref(),
-                is_synchronous: self.is_synchronous,
-                current_at: None,
-                archiver: Archiver::default(),
-                streamed_end: Lsn::ZERO,
-                pacing: Pacing::default(),
-                paused_until: None,
-                withheld: None,
-                has_wal_since_request: false,
+            let store = WalStore::new(destination, &mut progress, leg, self.segment_at(from))?;
+            let reason = match self.files.as_ref().filter(|_| leg.to.is_none()) {
+                Some(files) => Reader::new(store, files, self.settings, connection).run().await,
+                None => Receiver::new(store, connection).run().await,
             };
-            match receiver.run().await? {
+            match reason? {
                 EndReason::ResumeAt(next) => (from, busy_attempts) = (next, 0),
                 EndReason::Removed(segment_start) => {
                     from = self.skip_removed(self.segment_at(segment_start)).await?;
@@ -139,7 +136,7 @@ impl Transfer<'_> {
             return Ok(());
         };
         let unfinished = self.segment_size.number_at(Lsn(resume.position.offset));
-        let numbers = unfinished.saturating_sub(BACKLOG_MAX as u64)..unfinished;
+        let numbers = unfinished.saturating_sub(UNARCHIVED_SEGMENTS_MAX)..unfinished;
         let mut segments =
             Vec::from_iter(numbers.filter_map(|number| Segment::new(timeline, number, self.segment_size)));
         let names = Vec::from_iter(segments.iter().copied().map(WalFile::Segment));
@@ -335,14 +332,19 @@ impl Transfer<'_> {
         timelines.retain(|ancestor| !found.contains_key(&WalFile::History(*ancestor).to_string()));
         // The list is newest first and is processed from its end, so ancestors are archived before their descendants.
         timelines.insert(0, timeline);
-        let path = self.context.dir.join("history");
         while let Some(timeline) = timelines.pop() {
             match connection.history_file(timeline).await {
                 Ok(content) => {
-                    durable::write(&path, &content, durable::PRIVATE_FILE)?;
-                    self.writer
-                        .archive(super::archiver::archived(WalFile::History(timeline)), &path)
-                        .await?;
+                    let incoming = self
+                        .writer
+                        .incoming_file(&self.context.dir, content.len() as u64)?;
+                    let file = ArchivedFile {
+                        name: WalFile::History(timeline).to_string(),
+                        content: incoming.read_from(Cursor::new(content)).await?,
+                        written_at: self.context.now(),
+                        covers: None,
+                    };
+                    self.writer.archive(vec![file]).await?;
                 }
                 Err(error) if error.kind == ErrorKind::NotFound => tracing::warn!(
                     source = %self.context.source, %timeline,

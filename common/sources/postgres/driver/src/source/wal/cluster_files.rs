@@ -5,7 +5,7 @@
 
 use holdfast_core::{ErrorKind, Result, fault};
 use holdfast_engine::{
-    journal::{FileMetadata, PageFile},
+    journal::{Encoding, FileMetadata, PageFile},
     selection::{open_allowed, open_beneath},
 };
 use holdfast_postgres::{
@@ -139,8 +139,8 @@ impl PageFile for Candidate {
         self.len
     }
 
-    fn read_into(&self, out: &mut [u8], offset: u64) -> std::io::Result<()> {
-        self.file.read_exact_at(out, offset)
+    fn read_piece(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> std::io::Result<Encoding> {
+        Encoding::read_plain(&self.file, offset, len, out)
     }
 
     fn about(&self) -> Result<FileMetadata> {

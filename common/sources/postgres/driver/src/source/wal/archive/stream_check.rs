@@ -14,7 +14,7 @@ use holdfast_engine::{
     blocking::blocking,
     journal::{Session, within},
 };
-use holdfast_postgres::{Lsn, Segment};
+use holdfast_postgres::{Lsn, Segment, UNARCHIVED_SEGMENTS_MAX};
 use holdfast_repo::stream::Batch;
 use holdfast_restore::StreamReader;
 use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
@@ -83,9 +83,15 @@ impl Archive {
         let (local_file, now) = (Arc::new(local_file), self.state.clock.now());
         let Some(differs_at) = first_difference(&journal.streams(), segment, &local_file).await? else {
             let wal = journal.streamed_wal();
-            // A follower that has streamed all of a segment archives it while it streams the next.
+            // A follower that has streamed all of a segment archives it while it streams the next ones.
             let is_whole = wal.segment(segment).is_some_and(|streamed| streamed.is_whole());
-            let last = segment.next().filter(|_| is_whole).unwrap_or(segment);
+            let later_count = if is_whole {
+                UNARCHIVED_SEGMENTS_MAX as usize
+            } else {
+                0
+            };
+            let segments = std::iter::successors(Some(segment), |segment| segment.next());
+            let last = segments.take(1 + later_count).last().unwrap_or(segment);
             let has_writer = wal.end(segment.timeline()).is_some_and(|(lsn, time)| {
                 Some(lsn) < last.end() && now.abs_diff(time) < WRITER_SILENCE_MAX_MS
             });
