@@ -5,11 +5,13 @@
 #
 #   integration/defaults-benchmark.sh BIN     BIN contains the three programs
 #
-# HOLDFAST_BENCH_GB (5), HOLDFAST_BENCH_ROUNDS (3) and HOLDFAST_BENCH_SECONDS (60) set the size. Needs root, FUSE, jq,
+# HOLDFAST_BENCH_GB (5), HOLDFAST_BENCH_ROUNDS (3) and HOLDFAST_BENCH_SECONDS (60) set the size.
+# HOLDFAST_BENCH_STREAM_ONLY=1 measures only throughput, CPU time, memory and the recovery point. Needs root, FUSE, jq,
 # PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
 set -euo pipefail
 
 readonly GB=${HOLDFAST_BENCH_GB:-5} ROUNDS=${HOLDFAST_BENCH_ROUNDS:-3} LONG_RUN=${HOLDFAST_BENCH_SECONDS:-60}
+readonly STREAM_ONLY=${HOLDFAST_BENCH_STREAM_ONLY:-}
 readonly SHORT_RUN=$((LONG_RUN / 4)) TOOLS=(none pgbackrest holdfast) SOURCE=db1/postgres
 readonly DISK=/var/lib/postgresql PROGRAMS=/usr/lib/postgresql/15/bin CGROUPS=/sys/fs/cgroup RESULTS=/root/results
 declare -rA PORTS=([holdfast]=5432 [pgbackrest]=5433 [none]=5434 [restored]=5435)
@@ -80,7 +82,7 @@ wait_until_stored() {
             sql "$1" 'SELECT pg_switch_wal()' >/dev/null
             wait_until is_true "$1" "count(*) = 0 FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'"
             ;;
-        holdfast) wait_until is_true "$1" "replay_lsn >= '$(sql "$1" 'SELECT pg_current_wal_flush_lsn()')' FROM pg_stat_replication WHERE state = 'streaming'" ;;
+        holdfast) wait_until is_true "$1" "max(replay_lsn) >= '$(sql "$1" 'SELECT pg_current_wal_flush_lsn()')' FROM pg_stat_replication" ;;
     esac
 }
 
@@ -115,7 +117,7 @@ measure_throughput() {
     while IFS=$'\t' read -r name before _ after; do
         record "$1: $name per transaction" "($after - $before) / $rate / $LONG_RUN"
     done < <(paste <(echo "$counters") <(read_counters "$1"))
-    if [ "$1" != none ]; then measure_restore "$1"; fi
+    if [ "$1" != none ] && [ -z "$STREAM_ONLY" ]; then measure_restore "$1"; fi
 }
 
 # Restores directly after the load, and checks that every transaction is there.
@@ -148,13 +150,18 @@ measure_latency() {
     rm /dev/shm/latency.*
 }
 
-# The server reports how long after a commit the agent has stored it.
+# Samples the flushed and the stored position, and finds the longest time that the second took to reach the first.
 measure_recovery_point() {
+    local sample="INSERT INTO samples SELECT clock_timestamp(), pg_current_wal_flush_lsn(), max(replay_lsn)
+        FROM pg_stat_replication HAVING pg_sleep(0.05) IS NOT NULL;"
     load holdfast "$SHORT_RUN" >/dev/null &
     sleep 3
     record 'holdfast: longest delay of the stream under full load, ms' "$(
-        printf 'SELECT extract(epoch FROM replay_lag) * 1000 FROM pg_stat_replication, pg_sleep(0.1) WHERE replay_lsn IS NOT NULL;\n%.0s' $(seq $((SHORT_RUN * 7))) |
-            as_postgres "$PROGRAMS/psql" -XAtq -p "${PORTS[holdfast]}" | sort -g | tail -n 1
+        {
+            echo 'CREATE TEMPORARY TABLE samples (at timestamptz, flushed pg_lsn, stored pg_lsn);'
+            for _ in $(seq $((SHORT_RUN * 12))); do echo "$sample"; done
+            echo 'SELECT 1000 * extract(epoch FROM max((SELECT min(at) FROM samples WHERE stored >= s.flushed) - at)) FROM samples s;'
+        } | as_postgres "$PROGRAMS/psql" -XAtq -p "${PORTS[holdfast]}"
     )"
     wait $!
 }
@@ -195,16 +202,9 @@ in_turn() {
     done
 }
 
-run_on_host() {
-    local name initial_wal
-    create_servers
-    protect_servers
-    initial_wal=$(sql holdfast 'SELECT wal_bytes FROM pg_stat_wal')
-    in_turn measure_throughput "${TOOLS[@]}"
-    record 'holdfast: extra backups under full load' "$(count_jobs '.kind == "backup"') - 1"
+# The measurements that HOLDFAST_BENCH_STREAM_ONLY omits.
+measure_other_work() {
     in_turn measure_latency "${TOOLS[@]}"
-    in_turn measure_recovery_point holdfast
-    record 'holdfast: MB of WAL since protect' "$(sql holdfast 'SELECT wal_bytes FROM pg_stat_wal') / 1e6 - $initial_wal / 1e6"
     record 'holdfast: tests that began under load' "$(count_jobs '.kind == "test-restore"')"
     in_turn measure_events holdfast
     wait_until has_job '.kind == "test-restore" and .started_at != null'
@@ -212,6 +212,18 @@ run_on_host() {
     systemctl kill --signal=CONT 'holdfast-restore@*'
     wait_until has_test_server
     STAGE=checks in_turn measure_beside_test holdfast none
+}
+
+run_on_host() {
+    local name initial_wal
+    create_servers
+    protect_servers
+    initial_wal=$(sql holdfast 'SELECT wal_bytes FROM pg_stat_wal')
+    in_turn measure_throughput "${TOOLS[@]}"
+    record 'holdfast: extra backups during those rounds' "$(count_jobs '.kind == "backup"') - 1"
+    in_turn measure_recovery_point holdfast
+    record 'holdfast: MB of WAL since protect' "$(sql holdfast 'SELECT wal_bytes FROM pg_stat_wal') / 1e6 - $initial_wal / 1e6"
+    if [ -z "$STREAM_ONLY" ]; then measure_other_work; fi
     record 'holdfast: peak memory of the agent, MiB' \
         "$(awk '$1 == "VmHWM:" { print $2 }' "/proc/$(systemctl show -P MainPID holdfast-agent)/status") / 1024"
     printf '\n| Measurement | Median | All runs |\n| --- | --- | --- |\n'

@@ -81,7 +81,10 @@ fn with_agent(server: &Server, cluster: &Cluster, seconds: u32) -> anyhow::Resul
         "kind: Source\nname: {SOURCE}\npostgres: {{streaming: sync}}\n"
     ));
     let rate = rate(server, SLOT, seconds);
-    cluster.apply(&format!("kind: Source\nname: {SOURCE}\npostgres: {{}}\n"));
+    cluster.apply_with(
+        &format!("kind: Source\nname: {SOURCE}\npostgres: {{}}\n"),
+        &["--yes"],
+    );
     wait::until("the agent to drop its slot", || {
         (server.number("SELECT count(*) FROM pg_replication_slots") == 0).then_some(())
     });
