@@ -8,7 +8,7 @@ use holdfast_restore::latest::{
 };
 use proptest::{
     prelude::*,
-    sample::select,
+    sample,
     test_runner::{RngSeed, TestRunner},
 };
 use std::{cell::RefCell, collections::BTreeSet, env};
@@ -43,10 +43,10 @@ fn event() -> impl Strategy<Value = Event> {
     ];
     prop_oneof![
         10 => (0_u64..40).prop_map(Event::AdvanceHours),
-        16 => (select(runs), 0_u64..3).prop_map(|(run, hours)| Event::BackUp(run, hours)),
-        4 => select(vec![Some(1), Some(6), Some(24), Some(168), None]).prop_map(Event::Schedule),
+        16 => (sample::select(runs), 0_u64..3).prop_map(|(run, hours)| Event::BackUp(run, hours)),
+        4 => sample::select(vec![Some(1), Some(6), Some(24), Some(168), None]).prop_map(Event::Schedule),
         3 => prop::bool::weighted(0.7).prop_map(Event::Assign),
-        2 => select(stores).prop_map(Event::Stores),
+        2 => sample::select(stores).prop_map(Event::Stores),
         2 => Just(Event::DeleteNewest),
         1 => Just(Event::DeleteFirstHost),
         3 => Just(Event::Retention),
