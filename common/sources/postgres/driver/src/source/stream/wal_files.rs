@@ -115,7 +115,7 @@ mod tests {
         assert!(read(8).is_err(), "the file is too short");
         assert!(read(2).unwrap());
         assert_eq!(files.durable_end(segment).unwrap(), None, "it is not WAL");
-        fs::rename(files.path_of(segment), files.path_of(segment.next().unwrap())).unwrap();
+        rustix::fs::rename(files.path_of(segment), files.path_of(segment.next().unwrap())).unwrap();
         assert!(!read(0).unwrap());
         assert_eq!(&out, b"2345");
     }
