@@ -1,9 +1,8 @@
-//! Symlink-safe access to a host's files through open directory handles, durable writes, and free space.
+//! Symlink-safe access to a host's files through open directory handles, directory syncs, and free space.
 
 #![forbid(unsafe_code)]
 
 mod below;
-mod direct_io;
 mod disk;
 mod durable;
 mod mounts;
@@ -11,7 +10,6 @@ mod resolved_dir;
 mod trust;
 
 pub use below::{open_below, open_dir, open_dir_of_same_mount, open_file};
-pub use direct_io::DirectWriter;
 pub use disk::Disk;
 pub use durable::{parent_dir, replace_file, sync_dir};
 pub use mounts::{MountInfo, parse_mounts};

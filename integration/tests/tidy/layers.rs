@@ -20,7 +20,7 @@ policy: core job
 job: core
 postgres: core job
 process: core
-store: core fs job repo
+store: core job repo
 net: core fs proto
 recovery: core job policy
 kind: core policy

@@ -310,8 +310,9 @@ impl Paths {
         self.faults.run(step, action)
     }
 
-    pub(super) fn step_write(&self, file: &mut dyn io::Write, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn step_write(&self, file: &mut File, bytes: &[u8]) -> io::Result<()> {
         use crate::fault::Fault;
+        use std::io::Write as _;
         match self.faults.take(Step::Write) {
             None => file.write_all(bytes),
             Some(fault) => {
@@ -334,7 +335,7 @@ impl Paths {
         action()
     }
 
-    pub(super) fn step_write(&self, file: &mut dyn io::Write, bytes: &[u8]) -> io::Result<()> {
-        self.step(Step::Write, || file.write_all(bytes))
+    pub(super) fn step_write(&self, file: &mut File, bytes: &[u8]) -> io::Result<()> {
+        self.step(Step::Write, || io::Write::write_all(file, bytes))
     }
 }

@@ -8,7 +8,6 @@ use crate::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
-use holdfast_fs::DirectWriter;
 use rustix::fs::{CWD, RenameFlags};
 use std::{
     fs::{self, File, OpenOptions},
@@ -27,8 +26,6 @@ struct TemporaryFile {
     paths: Arc<Paths>,
     path: PathBuf,
     file: File,
-    /// Writes to `file` once the object has proved to be large.
-    direct: Option<DirectWriter>,
     is_renamed: bool,
 }
 
@@ -73,7 +70,6 @@ impl DirUpload {
             paths,
             path,
             file,
-            direct: None,
             is_renamed: false,
         };
         Ok(Self {
@@ -111,15 +107,14 @@ impl Upload for DirUpload {
         }
         let pieces = std::mem::take(&mut self.buffered);
         self.buffered_len = 0;
-        self.with_file(move |temporary| temporary.write_direct(&pieces))
-            .await
+        self.with_file(move |temporary| temporary.write(&pieces)).await
     }
 
     async fn finish(mut self: Box<Self>, name: &ObjectName) -> Result<Finished, StoreError> {
         let pieces = std::mem::take(&mut self.buffered);
         let name = name.clone();
         self.with_file(move |temporary| {
-            temporary.write_last(&pieces)?;
+            temporary.write(&pieces)?;
             temporary.finish(&name)
         })
         .await
@@ -129,7 +124,7 @@ impl Upload for DirUpload {
         let pieces = std::mem::take(&mut self.buffered);
         let name = name.clone();
         self.with_file(move |temporary| {
-            temporary.write_last(&pieces)?;
+            temporary.write(&pieces)?;
             temporary.replace(&name)
         })
         .await
@@ -144,27 +139,13 @@ impl Upload for DirUpload {
 }
 
 impl TemporaryFile {
-    fn write_direct(&mut self, pieces: &[Bytes]) -> Result<(), StoreError> {
-        let failed = |error| StoreError::io(OPERATION, &self.path, error);
-        let direct = match &mut self.direct {
-            Some(direct) => direct,
-            none => none.insert(DirectWriter::new(self.file.try_clone().map_err(failed)?)),
-        };
-        (pieces
-            .iter()
-            .try_for_each(|piece| self.paths.step_write(direct, piece)))
-        .map_err(failed)
-    }
-
-    fn write_last(&mut self, pieces: &[Bytes]) -> Result<(), StoreError> {
-        let failed = |error| StoreError::io(OPERATION, &self.path, error);
-        if let Some(direct) = self.direct.take() {
-            direct.finish().map_err(failed)?;
+    fn write(&mut self, pieces: &[Bytes]) -> Result<(), StoreError> {
+        for piece in pieces {
+            self.paths
+                .step_write(&mut self.file, piece)
+                .map_err(|e| StoreError::io(OPERATION, &self.path, e))?;
         }
-        (pieces
-            .iter()
-            .try_for_each(|piece| self.paths.step_write(&mut self.file, piece)))
-        .map_err(failed)
+        Ok(())
     }
 
     /// Syncs the data, then moves the file to its final path and returns that path. The result of the `rename`

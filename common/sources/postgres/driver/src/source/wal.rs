@@ -16,6 +16,7 @@ mod backlog;
 mod caller;
 mod client;
 mod cluster_files;
+mod direct_io;
 mod fetcher;
 mod local_server;
 mod protocol;

@@ -9,7 +9,7 @@
 //! with the vault's keys. The metadata lists the packs' IDs, which are their hashes, so any change on disk
 //! is detected before data is uploaded or returned.
 
-use super::cluster_files::Candidate;
+use super::{cluster_files::Candidate, direct_io::DirectWriter};
 use bytes::Bytes;
 use holdfast_core::{
     ChunkId, Clock as _, ErrorKind, Fault, PackId, Result, SnapshotId, SystemClock, fault, limits::PACK_MAX,
@@ -18,7 +18,6 @@ use holdfast_engine::{
     journal::{FileMetadata, SealedFile, Sealing, piece_lengths},
     remote::Remote,
 };
-use holdfast_fs::DirectWriter;
 use holdfast_repo::{
     Opener, PackDirectory, PackWriter, Sealer, VaultKeys,
     pack::{TRAILER_LEN as PACK_TRAILER_LEN, Trailer},

@@ -4,7 +4,7 @@
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 use std::{
     fs::File,
-    io::{self, Write},
+    io::{self, Write as _},
 };
 
 /// An alignment of addresses, offsets and lengths that every disk accepts.
@@ -15,7 +15,7 @@ const BLOCK_LEN: usize = 1 << 20;
 const DIRECT_IO_FS_TYPES: [u64; 2] = [0xef53, 0x5846_5342];
 
 /// A sequential writer that uses direct I/O. It falls back to buffered I/O if the file system refuses.
-pub struct DirectWriter {
+pub(super) struct DirectWriter {
     file: File,
     is_direct: bool,
     /// Holds one aligned block. It is longer than a block, because its own address may be unaligned.
@@ -38,9 +38,28 @@ impl DirectWriter {
         }
     }
 
+    /// Appends bytes.
+    pub fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        while self.is_direct && !bytes.is_empty() {
+            let len = self.buffered_len;
+            let free = &mut self.aligned_block()[len..];
+            let count = free.len().min(bytes.len());
+            free[..count].copy_from_slice(&bytes[..count]);
+            bytes = &bytes[count..];
+            self.buffered_len += count;
+            if self.buffered_len == BLOCK_LEN {
+                self.write_block()?;
+            }
+        }
+        self.file.write_all(bytes)
+    }
+
     /// Writes the remaining bytes and returns the file, without syncing it.
     pub fn finish(mut self) -> io::Result<File> {
-        self.flush()?;
+        if self.is_direct {
+            // The remainder is less than a full block.
+            self.switch_to_buffered()?;
+        }
         Ok(self.file)
     }
 
@@ -80,31 +99,6 @@ impl DirectWriter {
         // and fall back to buffered I/O.
         let start = if start > ALIGNMENT { 0 } else { start };
         &mut self.buffer[start..start + BLOCK_LEN]
-    }
-}
-
-impl Write for DirectWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if !self.is_direct {
-            return self.file.write(bytes);
-        }
-        let len = self.buffered_len;
-        let free = &mut self.aligned_block()[len..];
-        let count = free.len().min(bytes.len());
-        free[..count].copy_from_slice(&bytes[..count]);
-        self.buffered_len += count;
-        if self.buffered_len == BLOCK_LEN {
-            self.write_block()?;
-        }
-        Ok(count)
-    }
-
-    /// Writes the remaining bytes. They are less than a block, so this ends direct I/O.
-    fn flush(&mut self) -> io::Result<()> {
-        if self.is_direct {
-            self.switch_to_buffered()?;
-        }
-        Ok(())
     }
 }
 
