@@ -1,7 +1,7 @@
 //! Reads the WAL of an asynchronous stream from the server's own files.
 //!
-//! Every commit would wake a WAL sender, which costs the server more than compressing the WAL costs the agent. The
-//! connection therefore only asks how far the WAL is flushed, and reports the stored position.
+//! A WAL sender would send a message for each commit, which costs more than compressing the WAL. The connection
+//! therefore only asks how far the WAL is flushed, and reports the stored position.
 
 use super::{
     slot::AUXILIARY_NAME,
