@@ -39,13 +39,6 @@ impl ChunkParts {
     }
 }
 
-/// Decompresses consecutive parts that have `raw_len` bytes in total.
-pub fn decompress_parts(parts: &[u8], raw_len: usize) -> Result<Vec<u8>, RepoError> {
-    let raw = zstd::bulk::decompress(parts, raw_len).ok();
-    raw.filter(|raw| raw.len() == raw_len)
-        .ok_or(RepoError::Primitive("the decompressor"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,7 +26,7 @@ pub mod tail;
 
 pub use blob::{BlobHeader, Codec, Kind, Link, Links};
 pub use block_hashes::BlockHashes;
-pub use chunk_parts::{ChunkParts, decompress_parts};
+pub use chunk_parts::ChunkParts;
 pub use chunker::Chunker;
 pub use entry::{
     ChunkRef, Content, Entry, EntryKind, Strategy, Timestamp,
@@ -44,5 +44,5 @@ pub use node::{
 };
 pub use pack::{PackDirectory, PackEntry, PackWriter};
 pub use root::{Root, RootClear, RootSealed, RootTree, SigningKey};
-pub use seal::{Opener, SealedBlob, Sealer};
+pub use seal::{Opener, SealedBlob, Sealer, decompress_parts};
 pub use segment::{Extent, Parts, Segment};

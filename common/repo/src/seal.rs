@@ -4,7 +4,6 @@
 use crate::{
     blob::{BlobHeader, Codec, Kind, Links, NONCE_LEN, RAW_LEN_LEN, TAG_LEN},
     block_hashes::BlockHashes,
-    chunk_parts::decompress_parts,
     error::RepoError,
     keys::VaultKeys,
     node::NodeDraft,
@@ -228,6 +227,13 @@ pub(crate) fn compressor(level: i32) -> Result<Compressor<'static>, RepoError> {
     let tuned =
         Compressor::new(level).and_then(|mut compressor| tune(&mut compressor, level).map(|()| compressor));
     tuned.map_err(|_| RepoError::Primitive("the compressor"))
+}
+
+/// Decompresses consecutive parts that have `raw_len` bytes in total.
+pub fn decompress_parts(parts: &[u8], raw_len: usize) -> Result<Vec<u8>, RepoError> {
+    let raw = zstd::bulk::decompress(parts, raw_len).ok();
+    raw.filter(|raw| raw.len() == raw_len)
+        .ok_or(RepoError::Primitive("the decompressor"))
 }
 
 fn saves_enough(compressed_len: usize, raw_len: usize) -> bool {

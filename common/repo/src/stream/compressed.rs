@@ -2,9 +2,9 @@
 
 use super::batch::Batch;
 use crate::{
-    chunk_parts::decompress_parts,
     codec::{put_bytes, put_varint},
     error::RepoError,
+    seal::decompress_parts,
 };
 use holdfast_core::StreamRange;
 use std::fmt;

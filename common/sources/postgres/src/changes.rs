@@ -17,10 +17,10 @@ mod tests;
 pub use pages::{ChangedPages, PAGES_PER_MASK, RelationId};
 
 use crate::{
-    events::record::{Body, FileId, Reader},
     segment::Segment,
     version::PgVersion,
     wal::{
+        body::{Body, FileId, Reader},
         header::{Cluster, WalHeader},
         pages::Pages,
         records::{PARAMETER_CHANGE, Record, RecordKind, Records, SWITCH, TRANSACTIONS},

@@ -3,9 +3,9 @@
 
 use super::{
     heap::{Heap, Status},
-    record::FileId,
     rows::{Constraint, Details, RelationKind, Row, SystemTable},
 };
+use crate::wal::body::FileId;
 use crate::{
     quote::identifier_if_needed,
     version::{PAGE_LEN, PgVersion},

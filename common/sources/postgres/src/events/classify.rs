@@ -3,10 +3,10 @@
 use super::{
     accident::{Damage, DamageKind},
     catalog::{Catalog, Change, Database, SHARED},
-    record::FileId,
     rows::{Persistence, RelationKind, Row, SystemTable},
     versions::Place,
 };
+use crate::wal::body::FileId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

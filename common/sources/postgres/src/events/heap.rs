@@ -3,7 +3,7 @@
 //! A record identifies the tuple that it deletes or updates only by its address, and may store only the difference
 //! between the old and the new tuple. Tuples do not move to another address, so pruning and freezing can be ignored.
 
-use super::record::{Block, Body, Reader};
+use crate::wal::body::{Block, Body, Reader};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

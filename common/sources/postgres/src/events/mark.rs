@@ -1,6 +1,6 @@
 //! Identifies one WAL record, and finds it again.
 
-use super::record::{COMMIT, COMMIT_PREPARED, OPERATION_MASK};
+use crate::wal::body::{COMMIT, COMMIT_PREPARED, OPERATION_MASK};
 use crate::{
     segment::Segment,
     wal::{

@@ -2,8 +2,8 @@
 //!
 //! Each offset is named after its column, and counts bytes from the start of the row's data in PostgreSQL 13.
 
-use super::record::Reader;
 use crate::version::PgVersion;
+use crate::wal::body::Reader;
 use serde::{Deserialize, Serialize};
 
 /// The lowest OID of an object that `initdb` did not create.

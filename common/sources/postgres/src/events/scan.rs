@@ -10,11 +10,11 @@ use super::{
     classify::RowCounts,
     group::Groups,
     heap::{self, Heap},
-    record::{Block, Body, FileId, OPERATION_MASK, Reader},
     rows::{Details, Row, SystemTable},
     tracker::Tracker,
     versions::{self, Written},
 };
+use crate::wal::body::{Block, Body, FileId, OPERATION_MASK, Reader};
 use crate::{
     events::mark::mark_of,
     segment::Segment,

@@ -1,9 +1,7 @@
 //! Tests the scan with generated WAL, and with mutations of it. Real servers are tested end to end.
 
-use super::{
-    image::{Compression, Image},
-    *,
-};
+use super::*;
+use crate::wal::image::{Compression, Image};
 use crate::{
     Lsn, PgVersion, SegmentSize, TimelineId,
     wal::records::{

@@ -1,10 +1,7 @@
 //! Remembers which row versions transactions added and removed, in bounded memory.
 
-use super::{
-    blocks::Blocks,
-    heap,
-    record::{Body, Reader},
-};
+use super::{blocks::Blocks, heap};
+use crate::wal::body::{Body, Reader};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

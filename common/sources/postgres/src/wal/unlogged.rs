@@ -2,13 +2,11 @@
 //!
 //! Sources: `storage_xlog.h` and `dbcommands_xlog.h` of PostgreSQL.
 
-use super::records::{Record, RecordKind, TRANSACTIONS};
-use crate::{
-    events::record::{
-        ABORT, ABORT_PREPARED, COMMIT, COMMIT_PREPARED, FileId, OPERATION_MASK, Reader, TransactionEnd,
-    },
-    version::PgVersion,
+use super::{
+    body::{ABORT, ABORT_PREPARED, COMMIT, COMMIT_PREPARED, FileId, OPERATION_MASK, Reader, TransactionEnd},
+    records::{Record, RecordKind, TRANSACTIONS},
 };
+use crate::version::PgVersion;
 use std::collections::BTreeSet;
 
 const CREATE_FORK: RecordKind = RecordKind {

@@ -1,6 +1,9 @@
 //! Ends the transactions of a scan, and reports what the committed ones did.
 
 use super::{AccidentScan, State};
+use crate::wal::body::{
+    ABORT, ABORT_PREPARED, Body, COMMIT, COMMIT_PREPARED, FileId, OPERATION_MASK, Reader, TransactionEnd,
+};
 use crate::{
     events::{
         accident::{Damage, Summary},
@@ -10,7 +13,6 @@ use crate::{
         commit::{Commit, LARGE_PART_ROWS},
         incident::{Incident, Unresolved},
         mark::mark_of,
-        record::{self, Body, FileId, OPERATION_MASK, Reader, TransactionEnd},
         rows::SystemTable,
         selection::Selection,
         steps::Steps,
@@ -96,8 +98,8 @@ pub(super) fn undo_marker(record: &Record) -> Option<String> {
 impl State {
     pub(super) fn end_transaction(&mut self, record: &Record, info: u8, body: &Body<'_>) -> Option<()> {
         let is_commit = match info & OPERATION_MASK {
-            record::COMMIT | record::COMMIT_PREPARED => true,
-            record::ABORT | record::ABORT_PREPARED => false,
+            COMMIT | COMMIT_PREPARED => true,
+            ABORT | ABORT_PREPARED => false,
             _ => return Some(()),
         };
         let end = TransactionEnd::parse(info, body.main, self.version)?;

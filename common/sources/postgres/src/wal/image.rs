@@ -1,10 +1,10 @@
 //! Restores the full-page images in WAL records, with every method of `wal_compression`.
 
-use super::record::Reader;
+use super::body::Reader;
 use crate::version::{PAGE_LEN, PgVersion};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Compression {
+pub(crate) enum Compression {
     Pglz,
     Lz4,
     Zstd,
@@ -12,16 +12,16 @@ pub(super) enum Compression {
 
 /// A page without its unused middle part, the *hole*.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Image<'r> {
-    pub(super) bytes: &'r [u8],
-    pub(super) hole_offset: usize,
-    pub(super) hole_len: usize,
-    pub(super) compression: Option<Compression>,
+pub(crate) struct Image<'r> {
+    pub(crate) bytes: &'r [u8],
+    pub(crate) hole_offset: usize,
+    pub(crate) hole_len: usize,
+    pub(crate) compression: Option<Compression>,
 }
 
 impl Image<'_> {
     /// The method that an image header's flags specify.
-    pub(super) fn compression(flags: u8, version: PgVersion) -> Option<Compression> {
+    pub(crate) fn compression(flags: u8, version: PgVersion) -> Option<Compression> {
         if version < PgVersion::V15 {
             return (flags & 0x02 != 0).then_some(Compression::Pglz);
         }
@@ -34,7 +34,7 @@ impl Image<'_> {
     }
 
     /// The whole page; `None` if the image is malformed.
-    pub(super) fn page(&self) -> Option<Vec<u8>> {
+    pub(crate) fn page(&self) -> Option<Vec<u8>> {
         let len = PAGE_LEN.checked_sub(self.hole_len)?;
         let mut page = match self.compression {
             None => self.bytes.to_vec(),

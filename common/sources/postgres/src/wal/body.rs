@@ -20,21 +20,21 @@ pub(crate) struct FileId {
     /// Zero for a relation that all databases share.
     pub(crate) database: u32,
     pub(crate) number: u32,
-    pub(super) tablespace: u32,
+    pub(crate) tablespace: u32,
 }
 
 /// A page that a record changes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Block<'r> {
-    pub(super) id: u8,
+    pub(crate) id: u8,
     pub(crate) file: FileId,
     pub(crate) is_main_fork: bool,
     pub(crate) number: u32,
     /// Whether the record starts from an empty page.
-    pub(super) is_new: bool,
+    pub(crate) is_new: bool,
     /// The page after the change.
-    pub(super) image: Option<Image<'r>>,
-    pub(super) data: &'r [u8],
+    pub(crate) image: Option<Image<'r>>,
+    pub(crate) data: &'r [u8],
 }
 
 /// The parts of a record that follow its header.
@@ -89,7 +89,7 @@ impl<'r> Body<'r> {
         })
     }
 
-    pub(super) fn block(&self, id: u8) -> Option<&Block<'r>> {
+    pub(crate) fn block(&self, id: u8) -> Option<&Block<'r>> {
         self.blocks.iter().find(|block| block.id == id)
     }
 }
@@ -143,9 +143,9 @@ fn block_header<'r>(
 #[derive(Debug, Default)]
 pub(crate) struct TransactionEnd {
     /// The ID of a prepared transaction. Its record is written by another session.
-    pub(super) prepared_xid: Option<u32>,
+    pub(crate) prepared_xid: Option<u32>,
     /// The subtransactions that were not rolled back earlier.
-    pub(super) children: Vec<u32>,
+    pub(crate) children: Vec<u32>,
     /// The files that are deleted with this record.
     pub(crate) deleted_files: Vec<FileId>,
 }
@@ -188,21 +188,21 @@ impl TransactionEnd {
 pub(crate) struct Reader<'r>(pub(crate) &'r [u8]);
 
 impl<'r> Reader<'r> {
-    pub(super) fn at(bytes: &'r [u8], offset: usize) -> Self {
+    pub(crate) fn at(bytes: &'r [u8], offset: usize) -> Self {
         Self(bytes.get(offset..).unwrap_or_default())
     }
 
-    pub(super) fn take(&mut self, len: usize) -> Option<&'r [u8]> {
+    pub(crate) fn take(&mut self, len: usize) -> Option<&'r [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
         Some(taken)
     }
 
-    pub(super) fn u8(&mut self) -> Option<u8> {
+    pub(crate) fn u8(&mut self) -> Option<u8> {
         self.take(1)?.first().copied()
     }
 
-    pub(super) fn u16(&mut self) -> Option<u16> {
+    pub(crate) fn u16(&mut self) -> Option<u16> {
         self.take(2)?.first_chunk().copied().map(u16::from_le_bytes)
     }
 
