@@ -409,7 +409,7 @@ impl FollowerRun<'_> {
             && !self.settings.files.is_isolated()
             && patroni_finding(view, &self.slot_name).is_none();
         let files = (data_dir.as_deref().filter(|_| may_read_files))
-            .and_then(|dir| WalFiles::open(dir, &self.slot_name));
+            .and_then(|dir| WalFiles::open(dir, &self.context.config.allow, &identity, &self.slot_name));
         let transfer = Transfer {
             context: self.context,
             settings: &settings,

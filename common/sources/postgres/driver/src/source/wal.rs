@@ -15,7 +15,7 @@ mod archives;
 mod backlog;
 mod caller;
 mod client;
-mod cluster_files;
+pub(super) mod cluster_files;
 mod direct_io;
 mod fetcher;
 mod local_server;

@@ -142,9 +142,13 @@ impl<'a> Reader<'a> {
     /// Stores what a server has written since the connection ended. A shutdown ends it before the last checkpoint.
     async fn store_last_wal(&mut self) -> Result<()> {
         // A server that still runs may have written WAL that it does not count as flushed yet.
-        if let Ok(mut connection) = ReplicationConnection::connect(self.settings, AUXILIARY_NAME).await {
-            connection.close().await;
-            return Ok(());
+        match ReplicationConnection::connect(self.settings, AUXILIARY_NAME).await {
+            Ok(mut connection) => {
+                connection.close().await;
+                return Ok(());
+            }
+            Err(error) if error.kind != ErrorKind::Unavailable => return Err(error),
+            Err(_) => {}
         }
         let deadline = Instant::now() + SHUTDOWN_WAIT_MAX;
         loop {

@@ -21,6 +21,8 @@ const ASYNCHRONOUS_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an asynchronous stream is restarted while it has a backlog. This advances the slot, and ends the stream if
 /// the server is shutting down.
 const BACKLOG_RESTART_INTERVAL: Duration = Duration::from_secs(5);
+/// A WAL sender leaves a segment open with each restart, so the connection is replaced after this many.
+const STARTS_MAX: usize = 16;
 /// Maximum time without a message from the server, which is asked for a reply every second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between replies that report no progress. A server that is shutting down requests another reply as
@@ -35,6 +37,7 @@ pub(super) struct Receiver<'a> {
     last_reply: (Instant, Lsn),
     /// When the stream last started or had no backlog; `None` while it is ending in order to restart.
     current_at: Option<Instant>,
+    start_count: usize,
     /// The WAL of an asynchronous stream that follows the stored WAL.
     collected: BytesMut,
     /// When the server sent the last part of it.
@@ -50,6 +53,7 @@ impl<'a> Receiver<'a> {
             connection,
             last_reply: (Instant::now(), Lsn::ZERO),
             current_at: None,
+            start_count: 0,
             collected: BytesMut::new(),
             collected_at: 0,
             deadline: Instant::now(),
@@ -83,6 +87,7 @@ impl<'a> Receiver<'a> {
             ..self.store.leg
         };
         self.current_at = Some(Instant::now());
+        self.start_count += 1;
         if self.store.is_synchronous() {
             return self.connection.start(self.store.own_slot(), leg).await;
         }
@@ -237,7 +242,9 @@ impl<'a> Receiver<'a> {
             let part = bytes.split_to(self.store.capacity().min(bytes.len()));
             self.store.add(part, sent_at).await?;
             let is_connected = self.wait_for_archive().await?;
-            if !is_connected || self.store.leg.to == Some(self.store.end()) {
+            let is_due_for_replacement =
+                self.start_count > STARTS_MAX && self.store.end() == self.store.segment().start();
+            if !is_connected || is_due_for_replacement || self.store.leg.to == Some(self.store.end()) {
                 return Ok(Some(EndReason::ResumeAt(self.store.end())));
             }
         }

@@ -64,8 +64,8 @@ pub(super) struct Progress {
 /// Why a connection ended without a failure. In each case the transfer continues on a new connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EndReason {
-    /// Streaming resumes at this segment boundary. Either the timeline ended here, or archiving took too long to stay
-    /// connected.
+    /// Streaming resumes at this segment boundary. The timeline ended here, archiving took too long to stay connected, or
+    /// the stream was restarted too often.
     ResumeAt(Lsn),
     /// The server no longer has the segment that starts here.
     Removed(Lsn),
@@ -104,6 +104,8 @@ pub(super) struct WalStore<'a> {
     streamed_end: Lsn,
     /// When the controllers last stored something, or had nothing to store.
     progressed_at: Instant,
+    /// Why some of the received WAL may not be stored. Later WAL would then leave a hole.
+    failure: Option<Fault>,
 }
 
 impl<'a> WalStore<'a> {
@@ -127,6 +129,7 @@ impl<'a> WalStore<'a> {
             archiver: Archiver::new(writer.clone(), destination.wal_dir),
             streamed_end: Lsn::ZERO,
             progressed_at: Instant::now(),
+            failure: None,
         })
     }
 
@@ -162,6 +165,14 @@ impl<'a> WalStore<'a> {
 
     /// Adds WAL that the server sent at `sent_at`. No more may be added while [`Self::must_wait`] holds.
     pub async fn add(&mut self, bytes: Bytes, sent_at: UnixMillis) -> Result<()> {
+        if let Some(error) = &self.failure {
+            return Err(error.clone());
+        }
+        let added = self.append_and_archive(bytes, sent_at).await;
+        added.inspect_err(|error| self.failure = Some(error.clone()))
+    }
+
+    async fn append_and_archive(&mut self, bytes: Bytes, sent_at: UnixMillis) -> Result<()> {
         let (start, writer) = (self.end(), self.destination.writer);
         let is_appended = self.progress.overlap.is_none() && self.should_append(start, bytes.len());
         self.digest.update(&bytes);
@@ -215,7 +226,10 @@ impl<'a> WalStore<'a> {
         tokio::select! {
             biased;
             Ok(()) = self.durable.changed() => {}
-            archived = self.archiver.next_page() => self.progress.confirmed = self.progress.confirmed.max(archived?),
+            archived = self.archiver.next_page() => {
+                let end = archived.inspect_err(|error| self.failure = Some(error.clone()))?;
+                self.progress.confirmed = self.progress.confirmed.max(end);
+            }
             error = self.destination.writer.failed() => return Err(error),
         }
         self.progressed_at = Instant::now();

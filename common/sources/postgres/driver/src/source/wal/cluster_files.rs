@@ -41,7 +41,7 @@ const INHERITED_MAX: usize = 65_536;
 
 /// The contents of `postmaster.pid`, or the default if there is no such file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Postmaster {
+pub(in crate::source) struct Postmaster {
     pid: u32,
     started_at: u64,
     pub is_stopping: bool,
@@ -420,7 +420,7 @@ impl ClusterFiles {
     }
 }
 
-pub(super) fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
+pub(in crate::source) fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
     let file = File::from(
         open_beneath(
             data,
@@ -443,7 +443,11 @@ pub(super) fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
 }
 
 /// Opens a regular file below `dir`. The owner could have put anything at this path, so it is opened without blocking.
-fn open_regular(dir: &OwnedFd, path: &str, display_path: &Path) -> Result<(OwnedFd, rustix::fs::Stat)> {
+pub(in crate::source) fn open_regular(
+    dir: &OwnedFd,
+    path: &str,
+    display_path: &Path,
+) -> Result<(OwnedFd, rustix::fs::Stat)> {
     let file = open_beneath(dir, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK)
         .map_err(fault::io_at("open", display_path))?;
     let stat = rustix::fs::fstat(&file).map_err(fault::io_at("inspect", display_path))?;
@@ -456,7 +460,7 @@ fn open_regular(dir: &OwnedFd, path: &str, display_path: &Path) -> Result<(Owned
     Ok((file, stat))
 }
 
-pub(super) fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
+pub(in crate::source) fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
     let display_path = display_path.join(CONTROL_PATH);
     let mut attempts_left = CONTROL_READ_ATTEMPTS;
     loop {
