@@ -141,6 +141,29 @@ fn the_wal_of_a_server_that_has_stopped_is_stored_to_its_end() {
 }
 
 #[test]
+fn a_wal_sender_is_replaced_before_it_holds_many_segments_open() {
+    // Without `wal_keep_size`, the agent uses a WAL sender.
+    let fixture = Archiving::start_streaming(Cluster::start(), "async", "fsync = off");
+    let server = &fixture.server;
+    server.execute(CREATE_TABLE);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let sender = || {
+        server.query(&format!(
+            "SELECT max(pid) FROM pg_stat_replication WHERE application_name = '{SLOT}'"
+        ))
+    };
+    let first = sender();
+    wait::until("another WAL sender", || {
+        switch_segment(server);
+        fixture.wait_streamed();
+        (sender() != first).then_some(())
+    });
+    insert_word(server, "a");
+    fixture.wait_streamed();
+    assert_eq!(restored_words(&fixture, "replaced", &[]), "a");
+}
+
+#[test]
 fn the_segments_of_a_busy_server_share_pages() {
     const FILL: &str = "DO $$ BEGIN FOR n IN 1..1200 LOOP
         PERFORM pg_logical_emit_message(true, 'fill', repeat(md5(n::text), 500)), pg_sleep(0.002); COMMIT; END LOOP; END $$";
