@@ -35,8 +35,7 @@ fn kill_while_archiving(mode: &str) {
         env: vec![("HOLDFAST_TEST_PAUSE_ARCHIVE".into(), PAUSE_FILE.into())],
         ..Options::default()
     });
-    let mut fixture =
-        Archiving::start_streaming(cluster, mode, "statement_timeout = 100s\nwal_keep_size = 64MB");
+    let mut fixture = Archiving::start_streaming(cluster, mode, "statement_timeout = 100s");
     let (server, pause) = (&fixture.server, fixture.cluster.dir().join(PAUSE_FILE));
     server.execute(CREATE_TABLE);
     if mode == "sync" {
