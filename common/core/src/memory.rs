@@ -19,13 +19,17 @@ pub fn keep_freed_buffers() {
     )));
 }
 
-/// glibc's environment variables for the mmap threshold and the number of arenas (mallopt(3)). Programs that run with
+/// glibc's environment variables for its thresholds and the number of arenas (mallopt(3)). Programs that run with
 /// more privileges than their caller ignore them.
 const MMAP_THRESHOLD_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
+const TRIM_THRESHOLD_VARIABLE: &str = "MALLOC_TRIM_THRESHOLD_";
 const ARENA_MAX_VARIABLE: &str = "MALLOC_ARENA_MAX";
 /// Blocks of at least this size are mapped separately. This covers the buffers for chunks, packs and file reads, which
 /// are megabytes long.
 const MMAP_THRESHOLD: &str = "1048576";
+/// A heap keeps this much free memory at its end. With the default of 128 KiB, the buffer of each gRPC message would be
+/// returned to the kernel, and faulted in again.
+const TRIM_THRESHOLD: &str = "2097152";
 /// Maximum number of arenas; more are no faster.
 const ARENAS_MAX: usize = 8;
 /// The environment variable that marks a process as already re-executed, whether or not its settings took effect.
@@ -40,7 +44,10 @@ const REEXECUTED_VARIABLE: &str = "HOLDFAST_HEAP";
 /// The threshold can only be set through the environment, so the program re-executes itself with the same process ID.
 /// Call this before anything else. If it fails, the program only uses more memory.
 pub fn give_freed_buffers_back() {
-    reexec_with(MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD);
+    reexec_with(&[
+        (MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD),
+        (TRIM_THRESHOLD_VARIABLE, TRIM_THRESHOLD),
+    ]);
 }
 
 /// Limits the number of arenas to the number of processors, for programs with short-lived threads. By default glibc has
@@ -48,7 +55,7 @@ pub fn give_freed_buffers_back() {
 /// as in [`give_freed_buffers_back`].
 pub fn share_heaps() {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
-    reexec_with(ARENA_MAX_VARIABLE, &processors.clamp(2, ARENAS_MAX).to_string());
+    reexec_with(&[(ARENA_MAX_VARIABLE, &processors.clamp(2, ARENAS_MAX).to_string())]);
 }
 
 /// Environment variables that are meant for this process only, and must be removed for child processes.
@@ -56,7 +63,7 @@ pub fn share_heaps() {
 /// With systemd's variables, a child could notify systemd in place of this process. With those of the re-execution, it
 /// would keep this process's allocator settings, possibly for months. The OTLP headers can contain the collector's
 /// token.
-pub const OWN_ENVIRONMENT: [&str; 8] = [
+pub const OWN_ENVIRONMENT: [&str; 9] = [
     "OTEL_EXPORTER_OTLP_HEADERS",
     "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
     "NOTIFY_SOCKET",
@@ -64,13 +71,14 @@ pub const OWN_ENVIRONMENT: [&str; 8] = [
     "WATCHDOG_USEC",
     ARENA_MAX_VARIABLE,
     MMAP_THRESHOLD_VARIABLE,
+    TRIM_THRESHOLD_VARIABLE,
     REEXECUTED_VARIABLE,
 ];
 
-/// Re-executes this program with an environment variable set, unless that was done before or the variable is already
-/// set.
-fn reexec_with(setting: &str, value: &str) {
-    if env::var_os(REEXECUTED_VARIABLE).is_some() || env::var_os(setting).is_some() {
+/// Re-executes this program with these environment variables, unless that was done before or one of them is already set.
+fn reexec_with(settings: &[(&str, &str)]) {
+    let is_set = |variable| env::var_os(variable).is_some();
+    if is_set(REEXECUTED_VARIABLE) || settings.iter().any(|(variable, _)| is_set(variable)) {
         return;
     }
     let Ok(program) = env::current_exe() else { return };
@@ -80,7 +88,7 @@ fn reexec_with(setting: &str, value: &str) {
     let _ = Command::new(program)
         .arg0(name)
         .args(args)
-        .env(setting, value)
+        .envs(settings.iter().copied())
         .env(REEXECUTED_VARIABLE, "1")
         .exec();
 }
