@@ -84,6 +84,13 @@ fuzz_target!(|bytes: &[u8]| {
         (survey.wal_break(), survey.commits(), survey.tablespaces().len())
     });
     assert_eq!(whole, in_pieces);
+    let [whole, in_pieces] = [usize::MAX, 37].map(|piece| {
+        let mut watch = holdfast_postgres::UnloggedWatch::default();
+        watch.begin(segment);
+        bytes.chunks(piece).for_each(|part| watch.add(part));
+        watch.databases()
+    });
+    assert_eq!(whole, in_pieces);
     if let Some(mut scan) = TargetScan::new(&RecoveryTarget::Name("point".into()), true, from, segment) {
         let _ = scan.write_all(bytes);
     }

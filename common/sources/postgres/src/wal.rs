@@ -11,4 +11,4 @@ pub(crate) mod pages;
 pub(crate) mod records;
 pub(crate) mod survey;
 pub(crate) mod unfinished;
-mod unlogged;
+pub(crate) mod unlogged;

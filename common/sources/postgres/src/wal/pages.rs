@@ -33,8 +33,13 @@ impl Pages {
         while !bytes.is_empty() && !self.is_over {
             let wanted = self.page_len.max(WAL_HEADER_LEN) - self.page.len();
             let (head, rest) = bytes.split_at(wanted.min(bytes.len()));
-            self.page.extend_from_slice(head);
             bytes = rest;
+            if head.len() == self.page_len {
+                self.is_over = !visit(head, self.position);
+                self.position = self.position.saturating_add(self.page_len as u64);
+                continue;
+            }
+            self.page.extend_from_slice(head);
             if self.page_len == 0 && self.page.len() == WAL_HEADER_LEN {
                 let len = WalHeader::decode(&self.page).map_or(0, |header| header.block_len);
                 self.is_over = len as usize <= WAL_HEADER_LEN || len > PAGE_MAX;
@@ -45,6 +50,11 @@ impl Pages {
                 self.position = self.position.saturating_add(self.page_len as u64);
             }
         }
+    }
+
+    /// The bytes of the page that is not complete yet, and its position.
+    pub(crate) fn unfinished(&self) -> (&[u8], u64) {
+        (&self.page, self.position)
     }
 
     pub(crate) fn is_over(&self) -> bool {

@@ -48,7 +48,7 @@ pub(crate) struct RecordKind {
 }
 
 /// A record's position and first bytes.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The position at which the record starts.
     pub(crate) at: u64,
@@ -161,7 +161,7 @@ fn crc_matches(header: &[u8], body_crc: u32) -> bool {
 }
 
 /// Parses the records of consecutive WAL pages.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Records {
     /// A record that continues on the next page.
     pending: Option<Record>,
@@ -241,7 +241,7 @@ impl Records {
 /// this is a valid page for `position`.
 fn parse_page_header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     let flags = u16_at(page, 2)?;
-    let _: PgVersion = PgVersion::from_wal_magic(u16_at(page, 0)?).ok()?;
+    version_of(page)?;
     let page_position = page.get(8..16)?.first_chunk().copied().map(u64::from_le_bytes)?;
     // PostgreSQL recycles segments, so pages after the end of the WAL carry old positions.
     if page_position != position {
@@ -254,6 +254,11 @@ fn parse_page_header(page: &[u8], position: u64) -> Option<(usize, Option<usize>
     };
     let continued = u32_at(page, 16)? as usize;
     (page.len() > header_len).then_some((header_len, (flags & FLAG_CONTINUATION != 0).then_some(continued)))
+}
+
+/// Returns the version of the server that wrote a page.
+pub(crate) fn version_of(page: &[u8]) -> Option<PgVersion> {
+    PgVersion::from_wal_magic(u16_at(page, 0)?).ok()
 }
 
 /// Returns the timeline in a page header, or `None` unless this is a valid page for `position`.

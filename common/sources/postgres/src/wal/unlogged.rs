@@ -4,9 +4,10 @@
 
 use super::{
     body::{ABORT, ABORT_PREPARED, COMMIT, COMMIT_PREPARED, FileId, OPERATION_MASK, Reader, TransactionEnd},
-    records::{Record, RecordKind, TRANSACTIONS},
+    pages::Pages,
+    records::{Record, RecordKind, Records, TRANSACTIONS, version_of},
 };
-use crate::version::PgVersion;
+use crate::{segment::Segment, version::PgVersion};
 use std::collections::BTreeSet;
 
 const CREATE_FORK: RecordKind = RecordKind {
@@ -16,12 +17,64 @@ const CREATE_FORK: RecordKind = RecordKind {
 /// Only an unlogged relation has this fork.
 const INIT_FORK: u32 = 3;
 const DATABASES: u8 = 4;
+/// The record that copies the files of a database, in order to create or to move one.
+const COPY_DATABASE: u8 = 0;
 /// The number of bytes that are kept of a record. It is enough for the end of a transaction that deletes 80,000 files.
 const CAPTURE_LEN: usize = 1 << 20;
 /// Further files are not tracked.
 const FILES_MAX: usize = 100_000;
 
-#[derive(Debug)]
+/// Follows the WAL of a running server, up to its last byte.
+#[derive(Debug, Default)]
+pub struct UnloggedWatch {
+    pages: Pages,
+    scan: Scan,
+}
+
+impl UnloggedWatch {
+    /// Starts a segment, which may have been added before.
+    pub fn begin(&mut self, segment: Segment) {
+        self.pages = Pages::new(segment);
+    }
+
+    /// Adds the next bytes of the segment.
+    pub fn add(&mut self, bytes: &[u8]) {
+        self.pages
+            .feed(bytes, |page, position| self.scan.add_page(page, position));
+    }
+
+    /// The OIDs of the databases in which the WAL has created an unlogged relation that still exists.
+    pub fn databases(&self) -> BTreeSet<u32> {
+        let mut scan = self.scan.clone();
+        let (page, position) = self.pages.unfinished();
+        scan.add_page(page, position);
+        let files = scan.files.into_iter().flat_map(|files| files.committed);
+        files.map(|file| file.database).collect()
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+struct Scan {
+    records: Records,
+    /// Is created by the first page, which shows the server's version.
+    files: Option<UnloggedFiles>,
+}
+
+impl Scan {
+    /// Returns `false` if no WAL follows in the segment.
+    fn add_page(&mut self, page: &[u8], position: u64) -> bool {
+        let Some(version) = version_of(page) else {
+            return false;
+        };
+        let files = self.files.get_or_insert_with(|| UnloggedFiles::new(version));
+        self.records
+            .parse_page(page, position, UnloggedFiles::capture_len, |record| {
+                files.add(record);
+            })
+    }
+}
+
+#[derive(Debug, Clone)]
 pub(super) struct UnloggedFiles {
     version: PgVersion,
     /// The files that were created since the last commit.
@@ -72,11 +125,34 @@ impl UnloggedFiles {
                 self.pending.remove(&file);
                 self.committed.remove(&file);
             }
-        } else if kind.manager == DATABASES && kind.info != 0 {
-            // The database is dropped, or is new and has no files yet.
-            let database = Reader(record.data()?).u32()?;
-            self.committed.retain(|file| file.database != database);
+        } else if kind.manager == DATABASES && kind.info == COPY_DATABASE && count < FILES_MAX {
+            let mut main = Reader(record.data()?);
+            let (database, tablespace) = main.u32().zip(main.u32())?;
+            let origin = main.u32().zip(main.u32())?;
+            let originals = (self.committed.iter()).filter(|file| (file.database, file.tablespace) == origin);
+            let copies = Vec::from_iter(originals.map(|file| FileId {
+                database,
+                tablespace,
+                ..*file
+            }));
+            self.committed.extend(copies);
+        } else if kind.manager == DATABASES && kind.info == self.drop_database() {
+            // A database that has moved is dropped only from its former tablespace.
+            let mut main = Reader(record.data()?);
+            let (database, tablespace_count) = main.u32().zip(main.u32())?;
+            let tablespaces = BTreeSet::from_iter((0..tablespace_count).map_while(|_| main.u32()));
+            self.committed
+                .retain(|file| file.database != database || !tablespaces.contains(&file.tablespace));
         }
         Some(())
+    }
+
+    /// The type of the record that drops a database.
+    fn drop_database(&self) -> u8 {
+        if self.version >= PgVersion::V15 {
+            0x20
+        } else {
+            0x10
+        }
     }
 }

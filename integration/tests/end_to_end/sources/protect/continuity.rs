@@ -127,7 +127,7 @@ fn unlogged_tables_are_a_gap_until_that_is_accepted() {
 }
 
 #[test]
-fn a_restore_is_partial_if_a_table_became_unlogged_after_the_backup() {
+fn a_table_that_becomes_unlogged_after_the_backup_is_a_risk_and_makes_restores_partial() {
     let host = Host::join("");
     let mut server = Server::init_small(host.base.path(), "main");
     server.start();
@@ -152,7 +152,32 @@ fn a_restore_is_partial_if_a_table_became_unlogged_after_the_backup() {
         wait::until("the WAL", || (server.number(&is_stored) > 0).then_some(()));
         let to = host.base.path().join(format!("copy{number}"));
         let _ = (host.ctl(&format!("restore db1/postgres --to {}", to.display()))).expect_code(code);
+        let state = if code == 0 { "protected" } else { "at-risk" };
+        wait::until(state, || (host.state_of("db1/postgres") == state).then_some(()));
     }
+}
+
+#[test]
+fn new_unlogged_tables_are_followed_through_moves_and_copies_of_their_database() {
+    let host = Host::join("");
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.set_option("allow_in_place_tablespaces=on");
+    server.start();
+    let _ = host.protect(&selector(&server)).ok();
+    server.execute("CREATE TABLESPACE space LOCATION ''");
+    server.execute("CREATE DATABASE first");
+    server.query_in("first", "CREATE UNLOGGED TABLE cache AS SELECT 1 AS i");
+    server.execute("ALTER DATABASE first SET TABLESPACE space");
+    server.execute("CREATE DATABASE second TEMPLATE first STRATEGY file_copy");
+    server.execute("DROP DATABASE first");
+    let is_reported = || {
+        host.ctl("status")
+            .text()
+            .contains("unlogged tables of database second")
+    };
+    wait::until("the report", || is_reported().then_some(()));
+    server.execute("DROP DATABASE second");
+    wait::until("the end of the report", || (!is_reported()).then_some(()));
 }
 
 #[test]
@@ -261,6 +286,34 @@ fn restore_in_place(host: &Host, root: &Path) -> Output {
     host.ctl(&format!(
         "restore db1/files --in-place --yes --to {root} --strip-prefix {root}"
     ))
+}
+
+#[test]
+fn files_are_not_restored_over_a_server_in_a_container() {
+    let host = Host::join("");
+    let base = host.base.path();
+    let mut server = Server::init_small(base, "main");
+    // Only the server can follow this link.
+    let mount_point = base.join("container");
+    let wal = server.data().join("logs/wal");
+    Server::make_dir(&server.data().join("logs"));
+    rustix::fs::rename(server.data().join("pg_wal"), &wal).unwrap();
+    symlink(mount_point.join("logs/wal"), server.data().join("pg_wal")).unwrap();
+    let data = server.data().to_owned();
+    let _ = host.protect(&format!("files {}", data.display())).ok();
+    server.isolate(&mount_point, None);
+    server.start();
+    server.execute("CREATE TABLE t AS SELECT 1 AS i; CHECKPOINT");
+    for path in [data.join("global"), wal] {
+        let (root, path) = (data.display(), path.display());
+        let refused = host.ctl(&format!(
+            "restore db1/files --in-place --yes --to {root} --strip-prefix {root} --path {path}"
+        ));
+        assert_reports(refused, CONFLICT, "running database server");
+    }
+    server.stop();
+    server.start();
+    assert_eq!(server.number("SELECT count(*) FROM t"), 1);
 }
 
 #[test]

@@ -382,21 +382,28 @@ async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     result.unwrap_or_else(|_| Err(failure(ErrorKind::Timeout, "the server did not respond in time")))
 }
 
+/// The SQLSTATE of an error that the server reported.
+#[derive(Debug, thiserror::Error)]
+#[error("SQLSTATE {}", .0.code())]
+struct Reply(SqlState);
+
+/// Returns `None` unless `error` comes from [`server_error`].
+pub(super) fn sql_state(error: &Fault) -> Option<&SqlState> {
+    error.source.as_deref()?.downcast_ref().map(|Reply(code)| code)
+}
+
 /// Converts an error that the server reported. A missing WAL file is `NotFound`.
 pub(super) fn server_error(code: &str, text: String) -> Fault {
-    if code == SqlState::CANNOT_CONNECT_NOW.code() {
-        return unavailable(format!("{}: {text}", shutdown::NOT_ACCEPTING));
-    }
-    let (code, text) = (SqlState::from_code(code), format!("replication failed: {text}"));
-    let is_missing = code == SqlState::UNDEFINED_FILE;
-    failure(
-        if is_missing {
-            ErrorKind::NotFound
-        } else {
-            kind_of(&code)
-        },
-        text,
-    )
+    let code = SqlState::from_code(code);
+    let mut error = match code {
+        SqlState::CANNOT_CONNECT_NOW => {
+            unavailable(format!("the server is not accepting connections: {text}"))
+        }
+        SqlState::UNDEFINED_FILE => failure(ErrorKind::NotFound, format!("replication failed: {text}")),
+        _ => failure(kind_of(&code), format!("replication failed: {text}")),
+    };
+    error.source = Some(std::sync::Arc::new(Reply(code)));
+    error
 }
 
 pub(super) fn failure(kind: ErrorKind, message: impl std::fmt::Display) -> Fault {

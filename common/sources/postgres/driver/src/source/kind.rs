@@ -248,9 +248,9 @@ impl Capture for PostgresCapture {
         };
         if let Some(decision) = decision.as_ref().filter(|_| !self.request.omits_unlogged) {
             let databases = decision.plan.unlogged_databases.lock().clone();
-            outcome
-                .gaps
-                .extend(super::unlogged::gaps(&self.request, &databases).await);
+            outcome.gaps.extend(
+                super::unlogged::gaps(&self.request.settings, &self.request.cancel, &databases).await,
+            );
         }
         let missed_page = decision.as_ref().and_then(|decision| decision.missed_page());
         self.warnings = Vec::from_iter(missed_page.map(|page| missed_page_warning(writer.source, page)));

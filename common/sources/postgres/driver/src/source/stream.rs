@@ -17,6 +17,7 @@ mod slot;
 mod store;
 mod temporary_slot;
 mod transfer;
+mod unlogged;
 mod wal_files;
 
 pub(super) use concerns::format_finding;
@@ -56,9 +57,11 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use temporary_slot::Holder;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use transfer::{Transfer, superseded};
+use unlogged::UnloggedTables;
 use wal_files::WalFiles;
 
 const AGENT_UNIT: &str = "holdfast-agent.service";
@@ -79,6 +82,7 @@ pub(crate) struct WalFollower {
     is_synchronous: bool,
     saved_state: Mutex<SavedState>,
     retention: Arc<Retention>,
+    unlogged: UnloggedTables,
 }
 
 /// The follower's state that persists from one run to the next.
@@ -118,6 +122,7 @@ impl WalFollower {
             is_synchronous: spec.streaming == "sync",
             saved_state: Mutex::default(),
             retention: Arc::default(),
+            unlogged: UnloggedTables::default(),
         })
     }
 
@@ -156,6 +161,7 @@ impl WalFollower {
                 () = self.retention.releasing.notified() => Err(unavailable(
                     "WAL is written faster than it is stored, so the slot was dropped before it fills the server's disk",
                 )),
+                never = self.unlogged.watch(context, &run.settings, || run.update_report()), if !section.omit_unlogged => match never {},
                 result = run.stream(&view) => result,
             }
         };
@@ -225,6 +231,7 @@ impl FollowerRun<'_> {
                         self.slot().release().await?;
                         self.track_slot(host).await;
                     }
+                    self.follower.unlogged.clear();
                     self.record_findings(Findings::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
@@ -344,7 +351,7 @@ impl FollowerRun<'_> {
         let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
         self.context.report(|report| {
             report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
-            report.problems.clone_from(&state.problems);
+            report.problems = [state.problems.clone(), self.follower.unlogged.problems()].concat();
             report.retained_bytes = state.retained_bytes;
             self.hosts.report(report);
         });
@@ -368,12 +375,23 @@ impl FollowerRun<'_> {
         // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
         // the journal refused this server last time, open the journal first.
         let slot = self.slot();
+        // A mapped directory may be a network mount, whose cache can show outdated content. Patroni would drop the slot
+        // between two reads.
+        let may_read_files = !is_synchronous
+            && data_dir.is_some()
+            && !self.settings.files.is_isolated()
+            && patroni_finding(view, &self.slot_name).is_none();
+        // A temporary slot ends before the checkpoint of a shutdown, which could remove unread WAL.
+        let holder = match may_read_files && view.keeps_wal {
+            true => Holder::Reader,
+            false => Holder::Auxiliary,
+        };
         let was_refused = self.follower.saved_state.lock().is_refused;
         let early_slot_start = if was_refused {
             None
         } else {
             Some(
-                slot.ensure(self.context, &mut connection, view, &identity)
+                slot.ensure(self.context, &mut connection, view, &identity, holder)
                     .await?,
             )
         };
@@ -393,7 +411,7 @@ impl FollowerRun<'_> {
         let slot_start = match early_slot_start {
             Some(start) => start,
             None => {
-                slot.ensure(self.context, &mut connection, view, &identity)
+                slot.ensure(self.context, &mut connection, view, &identity, holder)
                     .await?
             }
         };
@@ -402,15 +420,10 @@ impl FollowerRun<'_> {
             !self.settings.files.is_isolated() || mapping::check_slot(dir, &self.slot_name).is_ok()
         };
         let data_dir = data_dir.filter(is_own);
-        // A mapped directory may be a network mount, whose cache can show outdated content. Patroni would drop the slot
-        // between two reads. A temporary slot ends before the checkpoint of a shutdown, which could remove unread WAL.
-        let may_read_files = !is_synchronous
-            && (view.keeps_wal || slot.temporary().is_none())
-            && !self.settings.files.is_isolated()
-            && patroni_finding(view, &self.slot_name).is_none();
+        let may_read_files = may_read_files && (view.keeps_wal || slot.temporary().is_none());
         let files = (data_dir.as_deref().filter(|_| may_read_files))
             .and_then(|dir| WalFiles::open(dir, &self.context.config.allow, &identity, &self.slot_name));
-        let transfer = Transfer {
+        let mut transfer = Transfer {
             context: self.context,
             settings: &settings,
             is_synchronous,
@@ -423,8 +436,10 @@ impl FollowerRun<'_> {
             history,
             segment_size: view.segment_size,
             wal_dir: data_dir.map(|dir| dir.join("pg_wal")),
+            unlogged: &self.follower.unlogged.wal,
             files,
         };
+        transfer.complete_journal().await?;
         // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
         // detected.
         if let Some(text) = transfer.fork_warning() {

@@ -1,14 +1,16 @@
 //! Finds the unlogged tables of a cluster. Recovery empties them, so a physical backup has none of their rows.
 
-use super::{
-    BackupContext,
-    session::{Session, column},
-};
+use super::session::{Session, column};
+use crate::config::ServerSettings;
 use holdfast_core::{ErrorKind, Fault, Result};
 use holdfast_job::gap::{Cause, Gap};
 use holdfast_policy::items::database_item;
 use holdfast_restore::list_first;
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Lists the unlogged tables and sequences of one database, without locking them. An extension refills its own.
@@ -24,7 +26,7 @@ const REMEDY: &str = "run ALTER TABLE or ALTER SEQUENCE … SET LOGGED, or accep
 
 /// Returns the gaps of the databases with these OIDs, whose files include unlogged relations. Only a query that succeeds
 /// can show that all of them belong to extensions.
-pub async fn gaps(request: &BackupContext, oids: &BTreeSet<u32>) -> Vec<Gap> {
+pub async fn gaps(settings: &ServerSettings, cancel: &Arc<AtomicBool>, oids: &BTreeSet<u32>) -> Vec<Gap> {
     if oids.is_empty() {
         return Vec::new();
     }
@@ -40,13 +42,13 @@ pub async fn gaps(request: &BackupContext, oids: &BTreeSet<u32>) -> Vec<Gap> {
         Gap::new(Cause::UnloggedTables, item, text)
     };
     let unlisted = |error: Fault| format!("they cannot be listed: {error}");
-    let databases = match names(request, None, &sql, deadline).await {
+    let databases = match names(settings, cancel, None, &sql, deadline).await {
         Ok(databases) => databases,
         Err(error) => return vec![gap(String::new(), "some databases", unlisted(error))],
     };
     let mut gaps = Vec::new();
     for database in databases {
-        let tables = match names(request, Some(&database), TABLES, deadline).await {
+        let tables = match names(settings, cancel, Some(&database), TABLES, deadline).await {
             Ok(tables) if tables.is_empty() => continue,
             Ok(tables) => list_first(&tables, LISTED_MAX),
             Err(error) => unlisted(error),
@@ -58,12 +60,13 @@ pub async fn gaps(request: &BackupContext, oids: &BTreeSet<u32>) -> Vec<Gap> {
 }
 
 async fn names(
-    request: &BackupContext,
+    settings: &ServerSettings,
+    cancel: &Arc<AtomicBool>,
     database: Option<&str>,
     sql: &str,
     deadline: Instant,
 ) -> Result<Vec<String>> {
-    let result = tokio::time::timeout_at(deadline, query(request, database, sql)).await;
+    let result = tokio::time::timeout_at(deadline, query(settings, cancel, database, sql)).await;
     result.unwrap_or_else(|_| {
         Err(Fault::new(
             ErrorKind::Unavailable,
@@ -72,13 +75,18 @@ async fn names(
     })
 }
 
-async fn query(request: &BackupContext, database: Option<&str>, sql: &str) -> Result<Vec<String>> {
+async fn query(
+    settings: &ServerSettings,
+    cancel: &Arc<AtomicBool>,
+    database: Option<&str>,
+    sql: &str,
+) -> Result<Vec<String>> {
     const ACTION: &str = "search for unlogged tables";
-    let mut settings = request.settings.clone();
+    let mut settings = settings.clone();
     if let Some(name) = database {
         settings.dbname(name);
     }
-    let session = Session::open(&settings, &request.cancel).await?;
+    let session = Session::open(&settings, cancel).await?;
     let rows = session.rows(ACTION, sql).await?;
     // End the session with `last_row`, so that the server does not log a connection reset.
     session.last_row(ACTION, "SELECT 1").await?;

@@ -3,7 +3,7 @@
 use super::{CREATE_TABLE, SYNC_NAMES_SETTING, insert_word, restored_words, switch_segment, wait_for};
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Options,
+        Archiving, Cluster, Options, Server,
         archiving::{AGENT, SOURCE},
         streaming::SLOT,
         transfers,
@@ -187,6 +187,47 @@ fn the_segments_of_a_busy_server_share_pages() {
     );
     assert!((1..files).contains(&pages), "{files} files in {pages} pages");
     assert_eq!(restored_words(&fixture, "copy", &[]), "a");
+}
+
+#[test]
+fn a_journal_that_ends_with_a_file_is_continued_without_a_hole() {
+    let base = Server::base();
+    let server = Server::init_small(base.path(), "main");
+    let fixture = Archiving::start_on(Cluster::start(), base, server, "", "");
+    let server = &fixture.server;
+    server.execute(CREATE_TABLE);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    fixture.archive_all();
+    // These segments are only in `pg_wal`, and a new slot starts after them.
+    server.set("archive_command", "true");
+    for word in ["a", "b", "c"] {
+        insert_word(server, word);
+        switch_segment(server);
+    }
+    server.execute("CHECKPOINT");
+    fixture.set_streaming("async", "");
+    insert_word(server, "d");
+    fixture.wait_streamed();
+    assert_eq!(restored_words(&fixture, "copy", &[]), "abcd");
+    assert_eq!(fixture.cluster.snapshots(SOURCE).len(), 1);
+}
+
+#[test]
+fn a_reader_and_its_temporary_slot_share_one_connection() {
+    let fixture = Archiving::start_streaming(Cluster::start(), "async", READ_FROM_FILES);
+    let server = &fixture.server;
+    server.execute(CREATE_TABLE);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    for (word, expected) in [("a", "a"), ("b", "ab")] {
+        insert_word(server, word);
+        fixture.wait_streamed();
+        wait_for(
+            server,
+            "array_agg(pid) = ARRAY(SELECT active_pid FROM pg_replication_slots) FROM pg_stat_replication",
+        );
+        assert_eq!(restored_words(&fixture, word, &[]), expected);
+        server.execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_replication");
+    }
 }
 
 fn wait_for_words(fixture: &Archiving, expected: &str) {

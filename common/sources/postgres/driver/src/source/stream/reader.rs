@@ -6,11 +6,12 @@
 use super::{
     slot::AUXILIARY_NAME,
     store::{EndReason, WalStore},
+    temporary_slot::{Holder, TemporarySlot},
     wal_files::WalFiles,
 };
 use crate::{
     config::ServerSettings,
-    source::connection::{ReplicationConnection, unavailable},
+    source::connection::{ReplicationConnection, sql_state, unavailable},
 };
 use bytes::BytesMut;
 use holdfast_core::{Clock as _, ErrorKind, Fault, Result, SystemClock, UnixMillis};
@@ -18,6 +19,7 @@ use holdfast_engine::blocking::blocking;
 use holdfast_postgres::Lsn;
 use std::{mem, time::Duration};
 use tokio::time::{Instant, MissedTickBehavior, sleep};
+use tokio_postgres::error::SqlState;
 
 /// How often new WAL is read. Each read costs one sync at the controllers, and the recovery point stays under a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -29,12 +31,18 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const SHUTDOWN_POLL: Duration = Duration::from_millis(100);
 const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(600);
 
+/// The connection through which the reader reaches the server.
+enum Link<'a> {
+    Own(Box<ReplicationConnection>),
+    Slot(&'a TemporarySlot),
+}
+
 /// Follows the server's current timeline.
 pub(super) struct Reader<'a> {
     store: WalStore<'a>,
     files: &'a WalFiles,
     settings: &'a ServerSettings,
-    connection: ReplicationConnection,
+    link: Link<'a>,
     /// Why the connection is no longer usable.
     failure: Option<Fault>,
     /// The stored position that was reported last, and when.
@@ -43,17 +51,24 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(
+    pub async fn new(
         store: WalStore<'a>,
         files: &'a WalFiles,
         settings: &'a ServerSettings,
-        connection: ReplicationConnection,
+        mut connection: ReplicationConnection,
     ) -> Self {
+        let link = match store.temporary_slot() {
+            Some(slot) if slot.holder == Holder::Reader => {
+                connection.close().await;
+                Link::Slot(slot)
+            }
+            _ => Link::Own(Box::new(connection)),
+        };
         Self {
             store,
             files,
             settings,
-            connection,
+            link,
             failure: None,
             reported: None,
             buffer: BytesMut::new(),
@@ -63,7 +78,9 @@ impl<'a> Reader<'a> {
     /// Reads until a segment is missing or something fails.
     pub async fn run(mut self) -> Result<EndReason> {
         let reason = self.follow().await;
-        self.connection.close().await;
+        if let Link::Own(connection) = &mut self.link {
+            connection.close().await;
+        }
         if self
             .failure
             .as_ref()
@@ -107,7 +124,10 @@ impl<'a> Reader<'a> {
         if let Some(error) = &self.failure {
             return Err(error.clone());
         }
-        let server = self.connection.identify().await;
+        let server = match &mut self.link {
+            Link::Own(connection) => connection.identify().await,
+            Link::Slot(slot) => slot.identify().await,
+        };
         let server = server.inspect_err(|error| self.failure = Some(error.clone()))?;
         if server.timeline != self.store.leg.timeline || server.position < self.store.end() {
             return Err(unavailable("the server's timeline has changed"));
@@ -148,6 +168,9 @@ impl<'a> Reader<'a> {
                 return Ok(());
             }
             Err(error) if error.kind != ErrorKind::Unavailable => return Err(error),
+            Err(error) if sql_state(&error).is_some_and(|code| *code != SqlState::CANNOT_CONNECT_NOW) => {
+                return Ok(());
+            }
             Err(_) => {}
         }
         let deadline = Instant::now() + SHUTDOWN_WAIT_MAX;
@@ -167,6 +190,9 @@ impl<'a> Reader<'a> {
     /// Advances the slot, and shows the positions in `pg_stat_replication`. The next poll returns a failure.
     async fn report_positions(&mut self) {
         let (received, stored) = (self.store.end(), self.store.release_wal());
+        let Link::Own(connection) = &mut self.link else {
+            return;
+        };
         let is_known =
             (self.reported).is_some_and(|(last, at)| last == stored && at.elapsed() < REPORT_INTERVAL);
         if is_known || self.failure.is_some() {
@@ -174,7 +200,7 @@ impl<'a> Reader<'a> {
         }
         self.reported = Some((stored, Instant::now()));
         let slot = self.store.own_slot();
-        match self.connection.report_once(slot, received, stored).await {
+        match connection.report_once(slot, received, stored).await {
             Ok(()) => self.store.slot_has_advanced(stored),
             Err(error) => self.failure = Some(error),
         }

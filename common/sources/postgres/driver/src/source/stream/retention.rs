@@ -6,7 +6,7 @@
 use super::{
     concerns::is_excessive,
     slot::{ServerView, SlotState, checkpoint, drop_slot},
-    temporary_slot::TemporarySlot,
+    temporary_slot::{Holder, TemporarySlot},
 };
 use crate::{
     config::ServerSettings,
@@ -81,6 +81,7 @@ impl Slot {
         connection: &mut ReplicationConnection,
         view: &ServerView,
         identity: &ServerIdentity,
+        holder: Holder,
     ) -> Result<Lsn> {
         let server = format!("{} {}", identity.system_id, identity.timeline);
         // A temporary slot also ends with the agent. Only a restart of the server is then significant.
@@ -97,7 +98,7 @@ impl Slot {
                 tracing::info!(source = %context.source, "the replication slot has ended; requesting a backup");
                 context.request_backup();
             }
-            self.create(connection, view).await?;
+            self.create(connection, view, holder).await?;
             state = ServerView::query_with_fallback(&self.settings, &self.name)
                 .await?
                 .slot_state;
@@ -116,7 +117,12 @@ impl Slot {
         Ok(start)
     }
 
-    async fn create(&self, connection: &mut ReplicationConnection, view: &ServerView) -> Result<()> {
+    async fn create(
+        &self,
+        connection: &mut ReplicationConnection,
+        view: &ServerView,
+        holder: Holder,
+    ) -> Result<()> {
         if view.slot_state == SlotState::Missing {
             self.write_marker("")?;
             self.retention.temporary.lock().take();
@@ -126,7 +132,8 @@ impl Slot {
         let is_temporary = view.needs_temporary_slot();
         if is_temporary {
             let version = connection.show("server_version_num").await?.parse().unwrap_or(0);
-            let slot = TemporarySlot::create(&self.settings, &self.name, version, view.segment_size).await?;
+            let slot =
+                TemporarySlot::create(&self.settings, &self.name, version, view.segment_size, holder).await?;
             *self.retention.temporary.lock() = Some(slot);
         } else {
             connection.create_slot(&self.name).await?;

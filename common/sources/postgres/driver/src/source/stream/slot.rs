@@ -77,7 +77,7 @@ pub(super) struct ServerView {
     pub slot_limit: Option<u64>,
     /// The file system of `pg_wal`, if the agent can see it.
     pub disk: Option<Disk>,
-    /// Whether `wal_keep_size` retains WAL without a slot.
+    /// Whether `wal_keep_size`, which counts only whole segments, retains WAL without a slot.
     pub keeps_wal: bool,
     /// When the server was started, as text.
     pub started_at: Option<String>,
@@ -165,9 +165,11 @@ impl ServerView {
         let disk = wal_disk(data_directory.clone(), &settings.files, slot).await;
         let slot_limit = parse_limit(&connection.show("max_slot_wal_keep_size").await?);
         let wal_end = connection.identify().await?.position;
+        let segment_size = SegmentSize::from_setting(&connection.show("wal_segment_size").await?)?;
+        let kept_bytes = parse_limit(&connection.show("wal_keep_size").await?);
         Ok(Self {
             is_standby: connection.show("transaction_read_only").await? == "on",
-            segment_size: SegmentSize::from_setting(&connection.show("wal_segment_size").await?)?,
+            segment_size,
             slot_state,
             retained_bytes: match slot_state {
                 SlotState::Retains(start) => wal_end.bytes_since(start).unwrap_or(0),
@@ -175,7 +177,7 @@ impl ServerView {
             },
             slot_limit,
             disk,
-            keeps_wal: connection.show("wal_keep_size").await? != "0",
+            keeps_wal: kept_bytes >= Some(segment_size.bytes().into()),
             started_at: None,
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
@@ -204,7 +206,8 @@ impl ServerView {
              WHERE setting ~* '^synchronous_commit=(off|local|false|no|0)$'), r.sync_state, \
              current_setting('archive_mode') <> 'off' AND current_setting('archive_command') = '' \
              AND coalesce(current_setting('archive_library', true), '') = '', \
-             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on', current_setting('wal_keep_size') <> '0', \
+             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on', \
+             pg_size_bytes(current_setting('wal_keep_size')) >= pg_size_bytes(current_setting('wal_segment_size')), \
              extract(epoch FROM pg_postmaster_start_time())::text \
              FROM (SELECT) AS server LEFT JOIN pg_replication_slots s ON s.slot_name = '{slot}' \
              LEFT JOIN pg_stat_replication r ON CASE WHEN s.temporary THEN r.application_name = '{slot}' \
@@ -243,7 +246,7 @@ impl ServerView {
     }
 }
 
-/// Converts `max_slot_wal_keep_size`, as `SHOW` prints it, to bytes; `None` if it is unlimited.
+/// Converts a setting in megabytes, as `SHOW` prints it, to bytes; `None` if it is unlimited.
 fn parse_limit(shown: &str) -> Option<u64> {
     let in_unit = |(unit, shift): (&str, u32)| {
         shown

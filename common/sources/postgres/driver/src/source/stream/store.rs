@@ -20,12 +20,14 @@ use holdfast_engine::{
     follow::{FollowerContext, FollowerState},
     journal::{APPEND_MAX, IncomingFile, StreamWriter},
 };
-use holdfast_postgres::{Leg, Lsn, Segment};
+use holdfast_postgres::{Leg, Lsn, Segment, UnloggedWatch};
+use parking_lot::Mutex;
 use std::{path::Path, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// The agent disconnects if storing WAL makes no progress for this long. Otherwise a server that is shutting down would
 /// keep waiting for the agent's confirmation.
@@ -45,7 +47,7 @@ const SWITCH_ZEROS: [u8; 1024] = [0; 1024];
 pub(super) struct Overlap {
     pub end: Lsn,
     /// The hash of the segment up to `end`, from the stream's cursor.
-    pub digest: Option<[u8; 32]>,
+    pub digest: Option<[u8; 16]>,
 }
 
 /// Streaming state that is carried over from one connection to the next.
@@ -84,6 +86,7 @@ pub(super) struct Destination<'a> {
     pub temporary_slot: Option<&'a TemporarySlot>,
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<&'a Path>,
+    pub unlogged: &'a Mutex<UnloggedWatch>,
 }
 
 /// The WAL of one connection.
@@ -98,7 +101,7 @@ pub(super) struct WalStore<'a> {
     segment: Segment,
     file: IncomingFile,
     /// Has hashed the received bytes of the segment.
-    digest: blake3::Hasher,
+    digest: Box<Xxh3Default>,
     archiver: Archiver,
     /// The end of the WAL that this connection has appended to the stream.
     streamed_end: Lsn,
@@ -117,6 +120,7 @@ impl<'a> WalStore<'a> {
         segment: Segment,
     ) -> Result<Self> {
         let Destination { context, writer, .. } = destination;
+        destination.unlogged.lock().begin(segment);
         Ok(Self {
             context,
             leg,
@@ -125,7 +129,7 @@ impl<'a> WalStore<'a> {
             durable: writer.durable(),
             segment,
             file: writer.incoming_file(&context.dir, segment.size().bytes().into())?,
-            digest: blake3::Hasher::new(),
+            digest: Box::default(),
             archiver: Archiver::new(writer.clone(), destination.wal_dir),
             streamed_end: Lsn::ZERO,
             progressed_at: Instant::now(),
@@ -176,17 +180,17 @@ impl<'a> WalStore<'a> {
         let (start, writer) = (self.end(), self.destination.writer);
         let is_appended = self.progress.overlap.is_none() && self.should_append(start, bytes.len());
         self.digest.update(&bytes);
+        self.destination.unlogged.lock().add(&bytes);
         self.archiver.see_wal();
         if is_appended {
             self.align_writer(start).await?;
-            let cursor = self.digest.finalize();
+            let cursor = self.cursor();
             let time = self.complete_time(Lsn(start.0 + bytes.len() as u64), sent_at);
             if bytes.len() >= COMPRESSED_RECORD_MIN && !self.is_synchronous() {
                 let compressed = self.file.add_compressed(bytes.clone()).await?;
-                unless_stalled(writer.append_compressed(time, bytes.len(), compressed, cursor.as_bytes()))
-                    .await?;
+                unless_stalled(writer.append_compressed(time, bytes.len(), compressed, &cursor)).await?;
             } else {
-                unless_stalled(writer.append_at(time, &bytes, Some(cursor.as_bytes()))).await?;
+                unless_stalled(writer.append_at(time, &bytes, Some(&cursor))).await?;
                 self.file.add(&bytes).await;
             }
             self.streamed_end = self.end();
@@ -269,6 +273,10 @@ impl<'a> WalStore<'a> {
         reason
     }
 
+    pub fn temporary_slot(&self) -> Option<&'a TemporarySlot> {
+        self.destination.temporary_slot
+    }
+
     /// The slot, unless another connection holds it.
     pub fn own_slot(&self) -> Option<&'a str> {
         let Destination {
@@ -317,6 +325,12 @@ impl<'a> WalStore<'a> {
         });
     }
 
+    /// The hash of the received bytes of the segment. It only has to reveal a server with another history, and is stored
+    /// encrypted, so it is not a cryptographic hash.
+    fn cursor(&self) -> [u8; 16] {
+        self.digest.digest128().to_le_bytes()
+    }
+
     /// Whether `len` bytes from `start` on belong in the stream.
     fn should_append(&self, start: Lsn, len: usize) -> bool {
         let (segment, server_end) = (self.segment, self.progress.server_end);
@@ -338,10 +352,7 @@ impl<'a> WalStore<'a> {
         let Some(overlap) = self.progress.overlap.filter(|overlap| self.end() >= overlap.end) else {
             return Ok(());
         };
-        if overlap
-            .digest
-            .is_some_and(|digest| self.digest.finalize() != digest)
-        {
+        if overlap.digest.is_some_and(|digest| self.cursor() != digest) {
             let detail = format!("the server's WAL in {} differs from the journal", self.segment);
             return Err(diverged(&self.context.source, &detail));
         }
@@ -372,6 +383,7 @@ impl<'a> WalStore<'a> {
         self.archiver.add(finished, is_urgent, is_awaited);
         self.segment = next;
         self.digest.reset();
+        self.destination.unlogged.lock().begin(next);
         Ok(())
     }
 

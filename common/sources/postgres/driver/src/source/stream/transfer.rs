@@ -20,7 +20,7 @@ use crate::{
     },
 };
 use holdfast_core::{
-    ErrorKind, Fault, Result, SourceRef, StreamPosition, UnixMillis, limits::JOURNAL_NAMES_ASKED,
+    ErrorKind, Fault, Result, SourceRef, StreamId, StreamPosition, UnixMillis, limits::JOURNAL_NAMES_ASKED,
 };
 use holdfast_engine::{
     follow::{FollowerContext, Gap},
@@ -33,9 +33,10 @@ use holdfast_net::{
 };
 use holdfast_postgres::{
     Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId,
-    UNARCHIVED_SEGMENTS_MAX, WalFile, streamed_leg,
+    UNARCHIVED_SEGMENTS_MAX, UnloggedWatch, WalFile, streamed_leg,
 };
-use holdfast_proto::v1::FindJournalRequest;
+use holdfast_proto::v1::{BrowseJournalRequest, FindJournalRequest};
+use parking_lot::Mutex;
 use std::{collections::BTreeMap, io::Cursor, path::PathBuf, time::Duration};
 
 /// Number of attempts to use a busy slot, and the pause between them.
@@ -57,13 +58,14 @@ pub(super) struct Transfer<'a> {
     /// Set if another connection holds the slot.
     pub temporary_slot: Option<TemporarySlot>,
     pub writer: StreamWriter,
-    /// Where the journal's stream ends, or `None` if nothing was streamed yet.
+    /// Where the journal ends, or `None` if it has no WAL.
     pub resume: Option<Resume>,
     pub identity: ServerIdentity,
     pub history: TimelineHistory,
     pub segment_size: SegmentSize,
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<PathBuf>,
+    pub unlogged: &'a Mutex<UnloggedWatch>,
     /// Set if the WAL of the current timeline is read from the server's files.
     pub files: Option<WalFiles>,
 }
@@ -74,7 +76,6 @@ impl Transfer<'_> {
         for name in LEFTOVER_FILES {
             let _ = std::fs::remove_file(self.context.dir.join(name));
         }
-        self.archive_backlog().await?;
         let (mut from, overlap) = self.start_position()?;
         self.check_current_segment(&mut connection).await?;
         let mut progress = Progress {
@@ -91,6 +92,7 @@ impl Transfer<'_> {
             slot: self.slot,
             temporary_slot: self.temporary_slot.as_ref(),
             wal_dir: self.wal_dir.as_deref(),
+            unlogged: self.unlogged,
         };
         let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
         loop {
@@ -102,7 +104,12 @@ impl Transfer<'_> {
             tracing::info!(source = %self.context.source, %timeline, %from, "streaming WAL");
             let store = WalStore::new(destination, &mut progress, leg, self.segment_at(from))?;
             let reason = match self.files.as_ref().filter(|_| leg.to.is_none()) {
-                Some(files) => Reader::new(store, files, self.settings, connection).run().await,
+                Some(files) => {
+                    Reader::new(store, files, self.settings, connection)
+                        .await
+                        .run()
+                        .await
+                }
                 None => Receiver::new(store, connection).run().await,
             };
             match reason? {
@@ -127,6 +134,28 @@ impl Transfer<'_> {
             }
             connection = self.reconnect(progress.server_end).await?;
         }
+    }
+
+    /// Makes the transfer continue without a hole. A journal has no stream if files have replaced all of its records, or
+    /// if its WAL was pushed. It then ends with its last segment.
+    pub async fn complete_journal(&mut self) -> Result<()> {
+        if self.resume.is_some() {
+            return self.archive_backlog().await;
+        }
+        let last = last_archived(self.context, self.segment_at(self.identity.position)).await?;
+        self.resume = last.and_then(|(segment, time)| {
+            let position = StreamPosition {
+                stream: StreamId(segment.timeline().get().into()),
+                offset: segment.end()?.0,
+            };
+            Some(Resume {
+                position,
+                time,
+                has_wrong_date: false,
+                cursor: Vec::new(),
+            })
+        });
+        Ok(())
     }
 
     /// Archives the finished segments that an earlier run has left only in the stream.
@@ -405,6 +434,34 @@ async fn find_archived(context: &FollowerContext, files: &[WalFile]) -> Result<B
         .into_iter()
         .map(|file| (file.name, file.written_at))
         .collect())
+}
+
+/// Returns the journal's last segment, with the time of the last write to it. The server's `current` segment and its
+/// successors are ignored, because they may have been pushed just now.
+async fn last_archived(context: &FollowerContext, current: Segment) -> Result<Option<(Segment, UnixMillis)>> {
+    let connection = connect(&context.state.addresses, &context.tls, &ConnectOptions::default()).await?;
+    let mut client = data_client(connection);
+    let mut request = BrowseJournalRequest {
+        source: Some(wire(&context.source)),
+        ..BrowseJournalRequest::default()
+    };
+    let mut last = None;
+    loop {
+        let listing = async { client.browse_journal(request.clone()).await.map_err(from_status) };
+        let page = within(LOOKUP_TIMEOUT, listing).await?.into_inner();
+        let segments = (page.files.iter())
+            .filter_map(|file| Some((Segment::parse(&file.name, current.size()).ok()?, file.written_at)));
+        last = segments
+            .rev()
+            .find(|(segment, _)| {
+                segment.timeline() != current.timeline() || segment.start() < current.start()
+            })
+            .or(last);
+        match page.files.last() {
+            Some(file) if page.more => request.after.clone_from(&file.name),
+            _ => return Ok(last),
+        }
+    }
 }
 
 /// The error for a former primary.
