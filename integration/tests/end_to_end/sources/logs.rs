@@ -23,18 +23,18 @@ use std::{
     process::Command,
 };
 
-const AGENT: &str = "web1";
-const SOURCE: &str = "web1/logs";
+pub(super) const AGENT: &str = "web1";
+pub(super) const SOURCE: &str = "web1/logs";
 
 /// Starts a cluster and an agent with these `agent.toml` sections. Also returns the directory that the agent may read.
-fn start(sections: &str) -> (Cluster, PathBuf) {
+pub(super) fn start(sections: &str) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start();
     cluster.add_agent_with(AGENT, Some("log"), sections);
     let dir = cluster.dir().join("log");
     (cluster, dir)
 }
 
-fn apply(cluster: &Cluster, settings: &str) {
+pub(super) fn apply(cluster: &Cluster, settings: &str) {
     cluster.apply(&format!("kind: Source\nname: {SOURCE}\nlogs: {{{settings}}}\n"));
 }
 
@@ -43,19 +43,19 @@ fn logs(cluster: &Cluster, options: &str) -> Output {
 }
 
 /// Waits until `logs` prints `text` to stdout or stderr.
-fn wait_for(cluster: &Cluster, options: &str, text: &str) -> Output {
+pub(super) fn wait_for(cluster: &Cluster, options: &str, text: &str) -> Output {
     wait::until(&format!("{text:?} in the logs"), || {
         let output = logs(cluster, options);
         (output.text().contains(text) || output.stderr.contains(text)).then_some(output)
     })
 }
 
-fn append(path: &Path, bytes: &[u8]) {
+pub(super) fn append(path: &Path, bytes: &[u8]) {
     let mut file = fs::File::options().create(true).append(true).open(path).unwrap();
     file.write_all(bytes).unwrap();
 }
 
-fn shell(dir: &Path, script: &str) -> Output {
+pub(super) fn shell(dir: &Path, script: &str) -> Output {
     let mut command = Command::new("sh");
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
     command.args(["-ec", script]).current_dir(dir).env("PATH", path);

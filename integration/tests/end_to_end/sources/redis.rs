@@ -1,6 +1,6 @@
 //! Tests backups and restores of a standalone Redis server.
 
-mod continuous;
+pub(super) mod continuous;
 mod deployments;
 mod failures;
 mod isolation;

@@ -7,9 +7,13 @@ mod bucket;
 mod command;
 pub(crate) mod files;
 mod git;
+mod kubernetes;
+mod logs;
 mod postgres;
 mod postgres_dump;
+mod postgres_logical;
 mod redis;
+mod redis_stream;
 mod volumes;
 
 use crate::{
@@ -50,8 +54,8 @@ trait Subject: Sized {
     /// Repairs the previous mishap, writes new data, and lets `mishap` occur. Returns the application's data.
     fn write(&mut self, round: usize, mishap: Option<Self::Mishap>) -> Self::State;
 
-    /// Writes data that only the journal will have, and returns the application's data.
-    fn write_to_journal(&mut self) -> Self::State {
+    /// Writes data that only the journal will have, and returns the application's data. Some mishaps occur only now.
+    fn write_to_journal(&mut self, _mishap: Option<Self::Mishap>) -> Self::State {
         panic!("{} has no journal", Self::SOURCE)
     }
 
@@ -153,6 +157,13 @@ pub(crate) fn recover(cluster: &Cluster, arguments: &str) -> Output {
     )
 }
 
+fn state_of(cluster: &Cluster, source: &str) -> String {
+    let status = ctl(cluster, "status -o json").json();
+    let mut rows = status["protection"].as_array().unwrap().iter();
+    let row = rows.find(|row| row["source"] == source).unwrap();
+    row["state"].as_str().unwrap().into()
+}
+
 /// The first time that a restore prints after the words "recovery point".
 fn recovery_point(output: &Output) -> Timestamp {
     let printed = output.text() + &output.stderr;
@@ -247,7 +258,7 @@ impl<S: Subject> History<S> {
         }
         if S::HAS_JOURNAL {
             let since = now();
-            let written = self.subject.write_to_journal();
+            let written = self.subject.write_to_journal(mishap);
             self.states
                 .push((since, (effect != Some(Effect::Gap)).then_some(written)));
         }
@@ -319,9 +330,7 @@ impl<S: Subject> History<S> {
     }
 
     fn is_protected(&self) -> bool {
-        let status = self.ctl("status -o json").json();
-        let mut rows = status["protection"].as_array().unwrap().iter();
-        rows.find(|row| row["source"] == S::SOURCE).unwrap()["state"] == "protected"
+        state_of(self.subject.cluster(), S::SOURCE) == "protected"
     }
 
     fn ctl(&self, line: &str) -> Output {

@@ -55,7 +55,7 @@ fn listed_states(cluster: &Cluster, time: u64) -> Vec<String> {
 }
 
 /// Declares a continuous source, and waits for the base snapshot that its agent requests.
-fn start_following(cluster: &mut Cluster, server: &Server) {
+pub(crate) fn start_following(cluster: &mut Cluster, server: &Server) {
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
     cluster.apply_redis(SOURCE, "continuous: true");
     wait::until("the first base", || {
@@ -80,7 +80,7 @@ fn dry_run(cluster: &Cluster, options: &str) -> Output {
 }
 
 /// Waits until the journal is confirmed complete up to the current time.
-fn wait_stored(cluster: &Cluster) {
+pub(crate) fn wait_stored(cluster: &Cluster) {
     let present = now();
     wait::until("a heartbeat", || {
         let output = dry_run(cluster, "-o json");

@@ -83,7 +83,7 @@ impl Subject for Physical {
         server.query(ALL_ROWS)
     }
 
-    fn write_to_journal(&mut self) -> String {
+    fn write_to_journal(&mut self, _: Option<Mishap>) -> String {
         self.0.server.execute("INSERT INTO later DEFAULT VALUES");
         self.0.archive_all();
         self.0.server.query(ALL_ROWS)
