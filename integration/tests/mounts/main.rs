@@ -15,6 +15,7 @@
 mod agent_socket;
 mod discovery;
 mod full_disk;
+mod full_store_stream;
 mod left_out;
 mod odd_targets;
 mod power_cut;
