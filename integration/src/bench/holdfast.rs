@@ -14,7 +14,7 @@ const SOURCE: &str = "bench/data";
 /// The deployments that can be measured: the default one, three controllers on this machine, and the programs in
 /// `HOLDFAST_BENCH_BASELINE`.
 pub const VARIANTS: [&str; 3] = ["holdfast", CLUSTER, BASELINE];
-const CLUSTER: &str = "holdfast-cluster";
+pub(super) const CLUSTER: &str = "holdfast-cluster";
 pub(super) const BASELINE: &str = "holdfast-baseline";
 
 /// The directory of a variant's programs, unless it runs those under test.

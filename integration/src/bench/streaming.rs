@@ -1,9 +1,10 @@
-//! Benchmarks pgbench with synchronous WAL streaming to one controller, against `pg_receivewal --synchronous`.
+//! Benchmarks pgbench with synchronous WAL streaming, against `pg_receivewal --synchronous`. The tool `holdfast-cluster`
+//! selects three controllers.
 
-use super::{report::median, run::BenchPlan, source, work_dirs::WorkDirs};
+use super::{holdfast::CLUSTER, report::median, run::BenchPlan, source, work_dirs::WorkDirs};
 use crate::{
     harness::{
-        Cluster, Output, Process, Server,
+        Cluster, Members, Output, Process, Server,
         archiving::{SOURCE, attach},
         streaming::SLOT,
     },
@@ -34,6 +35,8 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     init.arg(format!("--scale={}", ((BRANCHES * plan.scale) as u32).max(8)));
     let _ = Output::of(init).ok();
     let mut cluster = source::start_cluster(&dirs.dir);
+    let is_cluster = plan.tools.iter().flatten().any(|tool| tool == CLUSTER);
+    let _members = is_cluster.then(|| Members::three(&mut cluster));
     let _ = attach(&mut cluster, &server, &base);
     let seconds = ((SECONDS * plan.scale) as u32).max(2);
     println!("| pg_receivewal, transactions/s | Holdfast, transactions/s | ratio |\n| --- | --- | --- |");
