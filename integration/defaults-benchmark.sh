@@ -6,12 +6,13 @@
 #   integration/defaults-benchmark.sh BIN     BIN contains the three programs
 #
 # HOLDFAST_BENCH_GB (5), HOLDFAST_BENCH_ROUNDS (3) and HOLDFAST_BENCH_SECONDS (60) set the size.
-# HOLDFAST_BENCH_STREAM_ONLY=1 measures only throughput, CPU time, memory and the recovery point. Needs root, FUSE, jq,
-# PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
+# HOLDFAST_BENCH_STREAM_ONLY=1 measures only throughput, CPU time, memory, the recovery point and synchronous streaming.
+# HOLDFAST_BENCH_SUSTAINED_MINUTES adds a run of that length with Holdfast, which can include extra backups.
+# Needs root, FUSE, jq, PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
 set -euo pipefail
 
 readonly GB=${HOLDFAST_BENCH_GB:-5} ROUNDS=${HOLDFAST_BENCH_ROUNDS:-3} LONG_RUN=${HOLDFAST_BENCH_SECONDS:-60}
-readonly STREAM_ONLY=${HOLDFAST_BENCH_STREAM_ONLY:-}
+readonly STREAM_ONLY=${HOLDFAST_BENCH_STREAM_ONLY:-} SUSTAINED_MINUTES=${HOLDFAST_BENCH_SUSTAINED_MINUTES:-0}
 readonly SHORT_RUN=$((LONG_RUN / 4)) TOOLS=(none pgbackrest holdfast) SOURCE=db1/postgres
 readonly DISK=/var/lib/postgresql PROGRAMS=/usr/lib/postgresql/15/bin CGROUPS=/sys/fs/cgroup RESULTS=/root/results
 declare -rA PORTS=([holdfast]=5432 [pgbackrest]=5433 [none]=5434 [restored]=5435)
@@ -99,26 +100,59 @@ read_counters() {
     local -A groups=([PostgreSQL]=system.slice/system-postgresql.slice)
     local program
     case $1 in
+        none) if systemctl is-active --quiet receiver; then groups[pg_receivewal]=system.slice/receiver.service; fi ;;
         pgbackrest) groups[pgBackRest]=pgbackrest ;;
         holdfast) groups+=([agent]=system.slice/holdfast-agent.service [controller]=system.slice/holdfast-controller.service) ;;
     esac
     for program in "${!groups[@]}"; do
         sed -n "s/^usage_usec /CPU microseconds of $program\t/p" "$CGROUPS/${groups[$program]}/cpu.stat"
     done
+    # The time of PostgreSQL includes this one.
+    sql "$1" "SELECT format('/proc/%s/schedstat', pid) FROM pg_stat_replication" | xargs -r cat |
+        awk '{ sum += $1 } END { if (NR) printf "CPU microseconds of replication connections\t%.0f\n", sum / 1000 }'
     printf 'WAL bytes\t%s\n' "$(sql "$1" 'SELECT wal_bytes FROM pg_stat_wal')"
 }
 
-measure_throughput() {
+# measure_load TOOL SECONDS LABEL
+measure_load() {
     local counters rate name before after
     counters=$(read_counters "$1")
-    rate=$(load "$1" "$LONG_RUN")
-    record "$1: transactions per second" "$rate"
+    rate=$(load "$1" "$2")
+    record "$3: transactions per second" "$rate"
     wait_until_stored "$1"
     while IFS=$'\t' read -r name before _ after; do
-        record "$1: $name per transaction" "($after - $before) / $rate / $LONG_RUN"
+        record "$3: $name per transaction" "($after - $before) / $rate / $2"
     done < <(paste <(echo "$counters") <(read_counters "$1"))
+}
+
+measure_throughput() {
+    measure_load "$1" "$LONG_RUN" "$1"
     if [ "$1" != none ] && [ -z "$STREAM_ONLY" ]; then measure_restore "$1"; fi
 }
+
+measure_sustained_load() {
+    local backups
+    backups=$(count_jobs '.kind == "backup"')
+    measure_load holdfast $((SUSTAINED_MINUTES * 60)) 'holdfast, sustained'
+    record 'holdfast, sustained: extra backups' "$(count_jobs '.kind == "backup"') - $backups"
+    settle holdfast
+}
+
+# The server without backups gets pg_receivewal as its synchronous standby.
+start_synchronous_streams() {
+    local -A names=([none]=pg_receivewal [holdfast]=holdfast_db1_postgres)
+    local tool
+    as_postgres mkdir "$DISK/received"
+    systemd-run --quiet --unit=receiver --uid=postgres "$PROGRAMS/pg_receivewal" --synchronous -p "${PORTS[none]}" -D "$DISK/received"
+    printf 'kind: Source\nname: %s\npolicy: none\npostgres: {streaming: sync}\n' "$SOURCE" | holdfastctl apply --yes -f -
+    for tool in none holdfast; do
+        sql "$tool" "ALTER SYSTEM SET synchronous_standby_names = '${names[$tool]}'"
+        sql "$tool" 'SELECT pg_reload_conf()' >/dev/null
+        wait_until is_true "$tool" "bool_or(sync_state = 'sync') FROM pg_stat_replication"
+    done
+}
+
+measure_synchronous() { measure_load "$1" $((LONG_RUN / 2)) "synchronous ${1/none/pg_receivewal}"; }
 
 # Restores directly after the load, and checks that every transaction is there.
 measure_restore() {
@@ -212,6 +246,8 @@ measure_other_work() {
     systemctl kill --signal=CONT 'holdfast-restore@*'
     wait_until has_test_server
     STAGE=checks in_turn measure_beside_test holdfast none
+    systemctl kill --signal=CONT 'holdfast-restore@*' || true
+    wait_until has_no_job '.kind == "test-restore" and .finished_at == null'
 }
 
 run_on_host() {
@@ -224,8 +260,11 @@ run_on_host() {
     in_turn measure_recovery_point holdfast
     record 'holdfast: MB of WAL since protect' "$(sql holdfast 'SELECT wal_bytes FROM pg_stat_wal') / 1e6 - $initial_wal / 1e6"
     if [ -z "$STREAM_ONLY" ]; then measure_other_work; fi
+    if ((SUSTAINED_MINUTES > 0)); then measure_sustained_load; fi
     record 'holdfast: peak memory of the agent, MiB' \
         "$(awk '$1 == "VmHWM:" { print $2 }' "/proc/$(systemctl show -P MainPID holdfast-agent)/status") / 1024"
+    start_synchronous_streams
+    in_turn measure_synchronous none holdfast
     printf '\n| Measurement | Median | All runs |\n| --- | --- | --- |\n'
     cut -f1 "$RESULTS" | sort -u | while read -r name; do
         echo "| $name | $(values_of "$name" | percentile 0.5) | $(values_of "$name" | paste -sd ' ') |"
