@@ -49,7 +49,7 @@ impl ServerFiles {
         let mut data_dirs = BTreeSet::new();
         for process in entries(Path::new("/proc")).map(|entry| entry.path()) {
             let program = fs::read_to_string(process.join("comm")).unwrap_or_default();
-            let is_postgres = match program.trim_end() {
+            let has_wal = match program.trim_end() {
                 "postgres" | "postmaster" => true,
                 "redis-server" | "valkey-server" => false,
                 _ => continue,
@@ -60,10 +60,10 @@ impl ServerFiles {
             let user = account.uid();
             // Each session of PostgreSQL is a process, but several Redis servers can share a directory.
             let server = (user, data_dir.dev(), data_dir.ino());
-            if is_postgres && data_dirs.contains(&server) {
+            if has_wal && data_dirs.contains(&server) {
                 continue;
             }
-            let files = match is_postgres {
+            let files = match has_wal {
                 true => cluster_dirs(&process).inspect(|_| _ = data_dirs.insert(server)),
                 false => append_only_files(&process),
             };

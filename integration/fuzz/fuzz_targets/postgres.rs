@@ -85,10 +85,10 @@ fuzz_target!(|bytes: &[u8]| {
     });
     assert_eq!(whole, in_pieces);
     let [whole, in_pieces] = [usize::MAX, 37].map(|piece| {
-        let mut watch = holdfast_postgres::UnloggedWatch::default();
+        let mut watch = holdfast_postgres::WalWatch::default();
         watch.begin(segment);
         bytes.chunks(piece).for_each(|part| watch.add(part));
-        watch.databases()
+        (watch.unlogged_databases(), watch.becomes_minimal())
     });
     assert_eq!(whole, in_pieces);
     if let Some(mut scan) = TargetScan::new(&RecoveryTarget::Name("point".into()), true, from, segment) {

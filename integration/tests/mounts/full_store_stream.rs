@@ -2,7 +2,10 @@
 
 use crate::full_disk::SmallDisk;
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, archiving::SOURCE},
+    harness::{
+        Archiving, Cluster, Options,
+        archiving::{AGENT, SOURCE},
+    },
     wait,
 };
 use std::{fs, io};
@@ -37,9 +40,11 @@ fn stream_into_full_store(mode: &str) {
     let filler = store.join("filler");
     io::copy(&mut io::repeat(1), &mut fs::File::create(&filler).unwrap()).unwrap_err();
     server.execute(FILL);
-    wait::until("the report of the full store", || {
-        let status = fixture.cluster.ctl(["status"]).text();
-        status.contains("cannot store a journal page").then_some(())
+    // Either a page or the stream tail is the first to fail.
+    wait::until("a write to fail", || {
+        let log = fixture.cluster.agent_process(AGENT).lines();
+        let is_failure = |line: &String| line.contains("the store is full") || line.contains("No space left");
+        log.iter().any(is_failure).then_some(())
     });
     // Only the slot retains the WAL that is not stored.
     server.execute("CHECKPOINT");

@@ -50,7 +50,6 @@ common/sources/postgres/driver/src/jobs/test_restore/collations.rs: the output o
 common/sources/postgres/driver/src/source/backup/replication/warnings.rs: PostgreSQL's warnings
 common/sources/postgres/driver/src/source/connection.rs: the messages of PostgreSQL's protocol
 common/sources/postgres/driver/src/source/connection/logical.rs: the messages of PostgreSQL's protocol
-common/sources/postgres/driver/src/source/connection/shutdown.rs: PostgreSQL's errors
 common/sources/postgres/driver/src/source/remote.rs: PostgreSQL's errors
 common/sources/redis/src/replication.rs: the errors of Redis
 common/sources/volumes/driver/src/source/client.rs: the errors of Docker and Podman

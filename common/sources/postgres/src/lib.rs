@@ -90,5 +90,5 @@ pub use wal::{
     minimal_wal::MinimalWalScan,
     survey::{Commit, MadeTablespace, WalSurvey},
     unfinished::is_unfinished,
-    unlogged::UnloggedWatch,
+    watch::WalWatch,
 };

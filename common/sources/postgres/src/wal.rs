@@ -11,4 +11,5 @@ pub(crate) mod pages;
 pub(crate) mod records;
 pub(crate) mod survey;
 pub(crate) mod unfinished;
-pub(crate) mod unlogged;
+mod unlogged;
+pub(crate) mod watch;

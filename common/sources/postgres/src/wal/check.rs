@@ -91,6 +91,11 @@ impl WalCheck {
         self.last_record.map(|last| Lsn(last.end))
     }
 
+    /// Whether `record`, which was checked last, must be replayed to reach the target.
+    pub(crate) fn needs(&self, record: &Record) -> bool {
+        self.last_record.is_some_and(|last| last.start == record.at)
+    }
+
     pub(crate) fn has_chain_ended(&self) -> bool {
         self.chain_ended_in.is_some()
     }

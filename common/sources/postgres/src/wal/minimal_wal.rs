@@ -3,12 +3,17 @@
 //!
 //! Source: `xl_parameter_change` in the server's headers.
 
-use crate::wal::records::{PARAMETER_CHANGE, Records, u32_at};
+use crate::wal::records::{PARAMETER_CHANGE, Record, Records, u32_at};
 
 /// Number of bytes to capture from such a record, which covers all of it.
-const CAPTURE_LEN: usize = 128;
+pub(super) const CAPTURE_LEN: usize = 128;
 /// Offset of `wal_level` in the record data, after five limit settings. The value 0 means `minimal`.
 const WAL_LEVEL_OFFSET: usize = 20;
+
+pub(super) fn is_change_to_minimal(record: &Record) -> bool {
+    record.kind() == Some(PARAMETER_CHANGE)
+        && record.data().and_then(|data| u32_at(data, WAL_LEVEL_OFFSET)) == Some(0)
+}
 
 /// Scans the pages of a segment in order.
 #[derive(Debug, Default)]
@@ -23,8 +28,7 @@ impl MinimalWalScan {
         let capture_len = |kind| if kind == PARAMETER_CHANGE { CAPTURE_LEN } else { 0 };
         let is_found = &mut self.is_found;
         let has_more = self.records.parse_page(page, position, capture_len, |record| {
-            *is_found |= record.kind() == Some(PARAMETER_CHANGE)
-                && record.data().and_then(|data| u32_at(data, WAL_LEVEL_OFFSET)) == Some(0);
+            *is_found |= is_change_to_minimal(record);
         });
         has_more && !self.is_found
     }

@@ -10,6 +10,7 @@ use crate::{
     version::PgVersion,
     wal::{
         check::{WalBreak, WalCheck},
+        minimal_wal::is_change_to_minimal,
         pages::Pages,
         records::{PARAMETER_CHANGE, Record, RecordKind, Records, TRANSACTIONS, u32_at},
         unlogged::UnloggedFiles,
@@ -67,6 +68,7 @@ pub struct WalSurvey {
     /// Set by `finding_unlogged`.
     unlogged: Option<UnloggedFiles>,
     limits: Option<StandbyLimits>,
+    last_before_minimal: Option<Lsn>,
     /// The first and the last commit.
     commits: Option<(Commit, Commit)>,
     last_chained_commit: Option<Lsn>,
@@ -115,6 +117,11 @@ impl WalSurvey {
     /// Returns where replay would end early, if checking is enabled.
     pub fn wal_break(&self) -> Option<WalBreak> {
         self.check.as_ref()?.wal_break()
+    }
+
+    /// If the checked WAL has a start with `wal_level = minimal`, at which replay fails, returns the record before it.
+    pub fn last_before_minimal(&self) -> Option<Lsn> {
+        self.last_before_minimal
     }
 
     /// Returns the end of the last record that replay would apply, if checking is enabled.
@@ -207,6 +214,9 @@ impl WalSurvey {
             .get_or_insert_with(|| record.previous() == previous);
         if let Some(unlogged) = &mut self.unlogged {
             unlogged.add(record);
+        }
+        if is_change_to_minimal(record) && self.check.as_ref().is_some_and(|check| check.needs(record)) {
+            self.last_before_minimal = self.last_before_minimal.or(record.previous().map(Lsn));
         }
         match record.kind() {
             Some(CREATE_TABLESPACE) => self.tablespaces.push(parse_tablespace(record)),

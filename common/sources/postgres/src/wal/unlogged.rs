@@ -4,10 +4,9 @@
 
 use super::{
     body::{ABORT, ABORT_PREPARED, COMMIT, COMMIT_PREPARED, FileId, OPERATION_MASK, Reader, TransactionEnd},
-    pages::Pages,
-    records::{Record, RecordKind, Records, TRANSACTIONS, version_of},
+    records::{Record, RecordKind, TRANSACTIONS},
 };
-use crate::{segment::Segment, version::PgVersion};
+use crate::version::PgVersion;
 use std::collections::BTreeSet;
 
 const CREATE_FORK: RecordKind = RecordKind {
@@ -23,56 +22,6 @@ const COPY_DATABASE: u8 = 0;
 const CAPTURE_LEN: usize = 1 << 20;
 /// Further files are not tracked.
 const FILES_MAX: usize = 100_000;
-
-/// Follows the WAL of a running server, up to its last byte.
-#[derive(Debug, Default)]
-pub struct UnloggedWatch {
-    pages: Pages,
-    scan: Scan,
-}
-
-impl UnloggedWatch {
-    /// Starts a segment, which may have been added before.
-    pub fn begin(&mut self, segment: Segment) {
-        self.pages = Pages::new(segment);
-    }
-
-    /// Adds the next bytes of the segment.
-    pub fn add(&mut self, bytes: &[u8]) {
-        self.pages
-            .feed(bytes, |page, position| self.scan.add_page(page, position));
-    }
-
-    /// The OIDs of the databases in which the WAL has created an unlogged relation that still exists.
-    pub fn databases(&self) -> BTreeSet<u32> {
-        let mut scan = self.scan.clone();
-        let (page, position) = self.pages.unfinished();
-        scan.add_page(page, position);
-        let files = scan.files.into_iter().flat_map(|files| files.committed);
-        files.map(|file| file.database).collect()
-    }
-}
-
-#[derive(Debug, Clone, Default)]
-struct Scan {
-    records: Records,
-    /// Is created by the first page, which shows the server's version.
-    files: Option<UnloggedFiles>,
-}
-
-impl Scan {
-    /// Returns `false` if no WAL follows in the segment.
-    fn add_page(&mut self, page: &[u8], position: u64) -> bool {
-        let Some(version) = version_of(page) else {
-            return false;
-        };
-        let files = self.files.get_or_insert_with(|| UnloggedFiles::new(version));
-        self.records
-            .parse_page(page, position, UnloggedFiles::capture_len, |record| {
-                files.add(record);
-            })
-    }
-}
 
 #[derive(Debug, Clone)]
 pub(super) struct UnloggedFiles {
@@ -94,6 +43,11 @@ impl UnloggedFiles {
     /// Whether any of the created relations still exists.
     pub fn remain(&self) -> bool {
         !self.committed.is_empty()
+    }
+
+    /// The OIDs of the databases that have such a relation.
+    pub fn databases(&self) -> BTreeSet<u32> {
+        self.committed.iter().map(|file| file.database).collect()
     }
 
     pub fn capture_len(kind: RecordKind) -> usize {

@@ -4,6 +4,7 @@
 mod backlog;
 mod full_server;
 mod promotion;
+mod restarts;
 
 use holdfast_integration::{
     harness::{

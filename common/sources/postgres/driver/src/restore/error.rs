@@ -126,6 +126,9 @@ pub enum PostgresError {
         .0.last, .0.segment
     )]
     BrokenWal(WalBreak),
+    /// Replay fails after the record at this position.
+    #[error("replay cannot pass the record at {0}, because the server then ran with wal_level = minimal")]
+    MinimalWal(Lsn),
     /// The newest streamed WAL cannot be read.
     #[error("the journal tail is damaged, so the newest commits may be missing: {0}")]
     DamagedTail(String),
@@ -398,6 +401,10 @@ impl PostgresError {
                 "choose a snapshot that starts after that segment, or take a backup if the original server is \
                  running; or recover only up to that point, using --lsn with that position or --accept-loss"
             }
+            Self::MinimalWal(_) => {
+                "take a backup if the original server is running; or recover only up to that point, using --lsn with \
+                 that position"
+            }
             Self::DamagedTail(_) => {
                 "recover from another controller's store (holdfastctl recover --from STORE --kit KIT), or use \
                  --accept-loss to recover the WAL that is readable"
@@ -516,6 +523,7 @@ impl HasKind for PostgresError {
             Self::MovedPart { .. } => ErrorKind::Partial,
             Self::Way(error) => error.kind(),
             Self::WalMissing { .. }
+            | Self::MinimalWal(_)
             | Self::NotThatFar { .. }
             | Self::NothingLater { .. }
             | Self::TooEarly

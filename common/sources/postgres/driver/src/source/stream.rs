@@ -46,7 +46,7 @@ use holdfast_engine::{
     resources::cgroup::Groups,
     selection::check_allowed,
 };
-use holdfast_postgres::{ServerIdentity, StandbyNames};
+use holdfast_postgres::{ServerIdentity, StandbyNames, WalWatch};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
 use patroni::patroni_finding;
@@ -82,6 +82,8 @@ pub(crate) struct WalFollower {
     is_synchronous: bool,
     saved_state: Mutex<SavedState>,
     retention: Arc<Retention>,
+    /// Receives all streamed WAL.
+    watch: Mutex<WalWatch>,
     unlogged: UnloggedTables,
 }
 
@@ -122,6 +124,7 @@ impl WalFollower {
             is_synchronous: spec.streaming == "sync",
             saved_state: Mutex::default(),
             retention: Arc::default(),
+            watch: Mutex::default(),
             unlogged: UnloggedTables::default(),
         })
     }
@@ -161,7 +164,7 @@ impl WalFollower {
                 () = self.retention.releasing.notified() => Err(unavailable(
                     "WAL is written faster than it is stored, so the slot was dropped before it fills the server's disk",
                 )),
-                never = self.unlogged.watch(context, &run.settings, || run.update_report()), if !section.omit_unlogged => match never {},
+                never = self.unlogged.watch(context, &run.settings, &self.watch, || run.update_report()), if !section.omit_unlogged => match never {},
                 result = run.stream(&view) => result,
             }
         };
@@ -390,10 +393,7 @@ impl FollowerRun<'_> {
         let early_slot_start = if was_refused {
             None
         } else {
-            Some(
-                slot.ensure(self.context, &mut connection, view, &identity, holder)
-                    .await?,
-            )
+            Some(slot.ensure(&mut connection, view, holder).await?)
         };
         // A synchronous stream is taken over at once: commits wait for it, and it fences the former primary.
         if self.follower.has_members() && !self.follower.is_synchronous {
@@ -410,10 +410,7 @@ impl FollowerRun<'_> {
         self.follower.saved_state.lock().is_refused = false;
         let slot_start = match early_slot_start {
             Some(start) => start,
-            None => {
-                slot.ensure(self.context, &mut connection, view, &identity, holder)
-                    .await?
-            }
+            None => slot.ensure(&mut connection, view, holder).await?,
         };
         // A wrong directory must not interrupt the stream, on which commits may wait. Backups report it.
         let is_own = |dir: &PathBuf| {
@@ -436,7 +433,7 @@ impl FollowerRun<'_> {
             history,
             segment_size: view.segment_size,
             wal_dir: data_dir.map(|dir| dir.join("pg_wal")),
-            unlogged: &self.follower.unlogged.wal,
+            watch: &self.follower.watch,
             files,
         };
         transfer.complete_journal().await?;

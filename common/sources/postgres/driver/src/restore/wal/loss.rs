@@ -149,6 +149,9 @@ pub(crate) fn survey_before_restore(
 /// Refuses WAL whose replay would end early. Returns a note instead if the loss is accepted, or if a standby can get
 /// the rest from its primary.
 pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Option<Note>, PostgresError> {
+    if let Some(last) = survey.last_before_minimal() {
+        return Err(PostgresError::MinimalWal(last));
+    }
     let Some(error) = survey.wal_break().map(PostgresError::BrokenWal) else {
         return Ok(None);
     };

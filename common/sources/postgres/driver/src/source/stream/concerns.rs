@@ -224,7 +224,6 @@ mod tests {
             slot_limit: Some(50 * GIB),
             disk: disk(100 * GIB),
             keeps_wal: false,
-            started_at: None,
             standby_names: StandbyNames::parse("agent"),
             synchronous_commit: "on".into(),
             async_commit_overrides: 0,

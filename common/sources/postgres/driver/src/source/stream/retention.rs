@@ -16,7 +16,7 @@ use holdfast_core::Result;
 use holdfast_engine::follow::FollowerContext;
 use holdfast_fs::Disk;
 use holdfast_net::durable;
-use holdfast_postgres::{Lsn, ServerIdentity};
+use holdfast_postgres::Lsn;
 use parking_lot::Mutex;
 use std::{
     path::{Path, PathBuf},
@@ -25,10 +25,8 @@ use std::{
 };
 use tokio::{sync::Notify, time::sleep};
 
-/// The name of a marker file that exists while the server may have the slot. While the slot is known to exist, the file
-/// identifies the server and its timeline; otherwise it is empty.
+/// The name of a marker file that exists while the server may have the slot.
 const MARKER: &str = "slot";
-const MARKER_MAX: usize = 128;
 /// How often the free space is checked.
 const DISK_POLL: Duration = Duration::from_millis(500);
 /// How often the slot is checked if the agent cannot see the free space.
@@ -64,12 +62,14 @@ impl Slot {
         self.retention.temporary.lock().clone()
     }
 
-    /// Whether the slot has ended, or is a permanent one that nothing bounds and that retains almost no WAL.
+    /// Whether the slot has ended, or no longer suits the server's limit and retains almost no WAL.
     pub fn needs_replacement(&self, view: &ServerView) -> bool {
+        let is_unsuitable = match self.temporary() {
+            Some(_) => view.has_safe_limit(),
+            None => view.needs_temporary_slot(),
+        };
         match view.slot_state {
-            SlotState::Retains(_) => {
-                self.temporary().is_none() && view.needs_temporary_slot() && view.is_slot_current()
-            }
+            SlotState::Retains(_) => is_unsuitable && view.is_slot_current(),
             SlotState::Missing | SlotState::Invalid => true,
         }
     }
@@ -77,44 +77,24 @@ impl Slot {
     /// Creates the slot unless a suitable one exists, and returns the position from which it retains WAL.
     pub async fn ensure(
         &self,
-        context: &FollowerContext,
         connection: &mut ReplicationConnection,
         view: &ServerView,
-        identity: &ServerIdentity,
         holder: Holder,
     ) -> Result<Lsn> {
-        let server = format!("{} {}", identity.system_id, identity.timeline);
-        // A temporary slot also ends with the agent. Only a restart of the server is then significant.
-        let process = format!("{server} {}", view.started_at.as_deref().unwrap_or_default());
-        let marker = durable::read(&self.dir.join(MARKER), MARKER_MAX).unwrap_or_default();
+        if !may_exist(&self.dir) {
+            durable::write(&self.dir.join(MARKER), b"", durable::PRIVATE_FILE)?;
+        }
         let mut state = view.slot_state;
         if self.needs_replacement(view) {
-            if state == SlotState::Missing
-                && marker.starts_with(server.as_bytes())
-                && marker != process.as_bytes()
-            {
-                // The server may have run with `wal_level = minimal` in the meantime. WAL replay cannot pass such a
-                // period, so a new backup is needed.
-                tracing::info!(source = %context.source, "the replication slot has ended; requesting a backup");
-                context.request_backup();
-            }
             self.create(connection, view, holder).await?;
             state = ServerView::query_with_fallback(&self.settings, &self.name)
                 .await?
                 .slot_state;
         }
-        let SlotState::Retains(start) = state else {
-            return Err(unavailable("the new replication slot was dropped or invalidated"));
-        };
-        let expected = if self.temporary().is_some() {
-            process
-        } else {
-            server
-        };
-        if marker != expected.as_bytes() || state != view.slot_state {
-            self.write_marker(&expected)?;
+        match state {
+            SlotState::Retains(start) => Ok(start),
+            _ => Err(unavailable("the new replication slot was dropped or invalidated")),
         }
-        Ok(start)
     }
 
     async fn create(
@@ -124,7 +104,6 @@ impl Slot {
         holder: Holder,
     ) -> Result<()> {
         if view.slot_state == SlotState::Missing {
-            self.write_marker("")?;
             self.retention.temporary.lock().take();
         } else {
             self.release().await?;
@@ -144,7 +123,6 @@ impl Slot {
 
     /// Drops the slot. This fails while a stream uses it.
     pub async fn release(&self) -> Result<()> {
-        self.write_marker("")?;
         if self.retention.temporary.lock().take().is_some() {
             sleep(SENDER_EXIT_WAIT).await;
         }
@@ -187,14 +165,6 @@ impl Slot {
             }
             last = Some(view);
         }
-    }
-
-    fn write_marker(&self, text: &str) -> Result<()> {
-        Ok(durable::write(
-            &self.dir.join(MARKER),
-            text.as_bytes(),
-            durable::PRIVATE_FILE,
-        )?)
     }
 }
 

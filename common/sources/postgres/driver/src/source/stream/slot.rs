@@ -25,6 +25,8 @@ use tokio_postgres::Row;
 
 /// A slot that keeps up retains at most this many segments.
 const CURRENT_SEGMENTS_MAX: u64 = 2;
+/// A temporary slot becomes permanent if the free space exceeds the limit by this fraction.
+const LIMIT_MARGIN_DIVISOR: u64 = 16;
 /// Timeout for a query, including the login.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a query when a replication connection is available as a fallback.
@@ -79,8 +81,6 @@ pub(super) struct ServerView {
     pub disk: Option<Disk>,
     /// Whether `wal_keep_size`, which counts only whole segments, retains WAL without a slot.
     pub keeps_wal: bool,
-    /// When the server was started, as text.
-    pub started_at: Option<String>,
     pub standby_names: StandbyNames,
     pub synchronous_commit: String,
     /// The number of roles and databases whose `synchronous_commit` does not wait for standbys.
@@ -96,10 +96,18 @@ pub(super) struct ServerView {
 impl ServerView {
     /// Whether a permanent slot could fill the server's disk while the agent is stopped.
     pub fn needs_temporary_slot(&self) -> bool {
-        let capacity = self
-            .disk
-            .map_or(u64::MAX, |disk| disk.free.saturating_add(self.retained_bytes));
-        self.slot_limit.is_none_or(|limit| limit > capacity)
+        self.slot_limit.is_none_or(|limit| limit > self.capacity())
+    }
+
+    /// Whether a permanent slot is safe, with a margin, so that small changes of the free space do not replace it again.
+    pub fn has_safe_limit(&self) -> bool {
+        (self.slot_limit)
+            .is_some_and(|limit| limit.saturating_add(limit / LIMIT_MARGIN_DIVISOR) <= self.capacity())
+    }
+
+    /// The most WAL that the disk can hold for the slot.
+    fn capacity(&self) -> u64 {
+        (self.disk).map_or(u64::MAX, |disk| disk.free.saturating_add(self.retained_bytes))
     }
 
     /// Whether the slot retains no more WAL than that of a stream that keeps up.
@@ -178,7 +186,6 @@ impl ServerView {
             slot_limit,
             disk,
             keeps_wal: kept_bytes >= Some(segment_size.bytes().into()),
-            started_at: None,
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
             async_commit_overrides: 0,
@@ -207,8 +214,7 @@ impl ServerView {
              current_setting('archive_mode') <> 'off' AND current_setting('archive_command') = '' \
              AND coalesce(current_setting('archive_library', true), '') = '', \
              coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on', \
-             pg_size_bytes(current_setting('wal_keep_size')) >= pg_size_bytes(current_setting('wal_segment_size')), \
-             extract(epoch FROM pg_postmaster_start_time())::text \
+             pg_size_bytes(current_setting('wal_keep_size')) >= pg_size_bytes(current_setting('wal_segment_size')) \
              FROM (SELECT) AS server LEFT JOIN pg_replication_slots s ON s.slot_name = '{slot}' \
              LEFT JOIN pg_stat_replication r ON CASE WHEN s.temporary THEN r.application_name = '{slot}' \
              ELSE r.pid = s.active_pid END LIMIT 1"
@@ -235,7 +241,6 @@ impl ServerView {
             slot_limit: unsigned_column(6)?,
             disk,
             keeps_wal: column(row, 13)?,
-            started_at: column(row, 14)?,
             standby_names: StandbyNames::parse(column(row, 7)?),
             synchronous_commit: column(row, 8)?,
             async_commit_overrides: unsigned_column(9)?.unwrap_or(0),

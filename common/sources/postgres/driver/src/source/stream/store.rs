@@ -20,7 +20,7 @@ use holdfast_engine::{
     follow::{FollowerContext, FollowerState},
     journal::{APPEND_MAX, IncomingFile, StreamWriter},
 };
-use holdfast_postgres::{Leg, Lsn, Segment, UnloggedWatch};
+use holdfast_postgres::{Leg, Lsn, Segment, WalWatch};
 use parking_lot::Mutex;
 use std::{path::Path, time::Duration};
 use tokio::{
@@ -86,7 +86,7 @@ pub(super) struct Destination<'a> {
     pub temporary_slot: Option<&'a TemporarySlot>,
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<&'a Path>,
-    pub unlogged: &'a Mutex<UnloggedWatch>,
+    pub watch: &'a Mutex<WalWatch>,
 }
 
 /// The WAL of one connection.
@@ -120,7 +120,7 @@ impl<'a> WalStore<'a> {
         segment: Segment,
     ) -> Result<Self> {
         let Destination { context, writer, .. } = destination;
-        destination.unlogged.lock().begin(segment);
+        destination.watch.lock().begin(segment);
         Ok(Self {
             context,
             leg,
@@ -180,7 +180,7 @@ impl<'a> WalStore<'a> {
         let (start, writer) = (self.end(), self.destination.writer);
         let is_appended = self.progress.overlap.is_none() && self.should_append(start, bytes.len());
         self.digest.update(&bytes);
-        self.destination.unlogged.lock().add(&bytes);
+        self.destination.watch.lock().add(&bytes);
         self.archiver.see_wal();
         if is_appended {
             self.align_writer(start).await?;
@@ -251,6 +251,7 @@ impl<'a> WalStore<'a> {
             return Err(stalled());
         }
         self.archiver.start_if_due();
+        self.check_wal_level();
         self.report();
         Ok(())
     }
@@ -325,6 +326,21 @@ impl<'a> WalStore<'a> {
         });
     }
 
+    /// Records a start with `wal_level = minimal` in the current segment. Replay cannot pass it, so a new backup is needed.
+    fn check_wal_level(&self) {
+        let (servers, source) = (&self.context.state.servers, &self.context.source);
+        let recorded = servers.get(source).and_then(|record| record.minimal_in);
+        let current = Some(self.segment.to_string());
+        if recorded != current && self.destination.watch.lock().becomes_minimal() {
+            tracing::warn!(%source, segment = %self.segment, "the server ran with wal_level = minimal; requesting a backup");
+            self.context.request_backup();
+            servers.update(source, |record| record.minimal_in = current);
+        } else if recorded > current && self.is_caught_up() {
+            // The server was rolled back or recreated.
+            servers.update(source, |record| record.minimal_in = None);
+        }
+    }
+
     /// The hash of the received bytes of the segment. It only has to reveal a server with another history, and is stored
     /// encrypted, so it is not a cryptographic hash.
     fn cursor(&self) -> [u8; 16] {
@@ -363,6 +379,7 @@ impl<'a> WalStore<'a> {
 
     /// Passes the complete segment to the archiver, and begins the next one.
     async fn finish_segment(&mut self, is_switched: bool) -> Result<()> {
+        self.check_wal_level();
         let (segment, end) = (self.segment, self.end());
         let next = segment.next();
         let next = next.ok_or_else(|| fault::invalid("the WAL has reached its last segment"))?;
@@ -383,7 +400,7 @@ impl<'a> WalStore<'a> {
         self.archiver.add(finished, is_urgent, is_awaited);
         self.segment = next;
         self.digest.reset();
-        self.destination.unlogged.lock().begin(next);
+        self.destination.watch.lock().begin(next);
         Ok(())
     }
 

@@ -33,7 +33,7 @@ use holdfast_net::{
 };
 use holdfast_postgres::{
     Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId,
-    UNARCHIVED_SEGMENTS_MAX, UnloggedWatch, WalFile, streamed_leg,
+    UNARCHIVED_SEGMENTS_MAX, WalFile, WalWatch, streamed_leg,
 };
 use holdfast_proto::v1::{BrowseJournalRequest, FindJournalRequest};
 use parking_lot::Mutex;
@@ -65,7 +65,7 @@ pub(super) struct Transfer<'a> {
     pub segment_size: SegmentSize,
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<PathBuf>,
-    pub unlogged: &'a Mutex<UnloggedWatch>,
+    pub watch: &'a Mutex<WalWatch>,
     /// Set if the WAL of the current timeline is read from the server's files.
     pub files: Option<WalFiles>,
 }
@@ -92,7 +92,7 @@ impl Transfer<'_> {
             slot: self.slot,
             temporary_slot: self.temporary_slot.as_ref(),
             wal_dir: self.wal_dir.as_deref(),
-            unlogged: self.unlogged,
+            watch: self.watch,
         };
         let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
         loop {

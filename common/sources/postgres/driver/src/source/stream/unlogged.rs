@@ -2,7 +2,7 @@
 
 use crate::{config::ServerSettings, source::unlogged::gaps};
 use holdfast_engine::follow::FollowerContext;
-use holdfast_postgres::UnloggedWatch;
+use holdfast_postgres::WalWatch;
 use parking_lot::Mutex;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -14,8 +14,6 @@ const BACKUP_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub(super) struct UnloggedTables {
-    /// Receives all streamed WAL.
-    pub wal: Mutex<UnloggedWatch>,
     problems: Mutex<Vec<String>>,
     backup_at: Mutex<Option<Instant>>,
 }
@@ -35,11 +33,12 @@ impl UnloggedTables {
         &self,
         context: &FollowerContext,
         settings: &ServerSettings,
+        wal: &Mutex<WalWatch>,
         report: impl Fn(),
     ) -> Infallible {
         loop {
             sleep(POLL_INTERVAL).await;
-            let databases = self.wal.lock().databases();
+            let databases = wal.lock().unlogged_databases();
             let found = gaps(settings, &Arc::default(), &databases).await;
             let problems = Vec::from_iter(found.into_iter().map(|gap| gap.text));
             let earlier = std::mem::replace(&mut *self.problems.lock(), problems.clone());
