@@ -9,6 +9,7 @@ use holdfast_integration::{
     },
     wait,
 };
+use std::fs;
 
 fn start() -> Archiving {
     let fixture = Archiving::start_streaming(Cluster::start(), "async", "fsync = off\nwal_keep_size = 64MB");
@@ -23,6 +24,15 @@ fn restart(fixture: &mut Archiving, settings: &str) {
     fixture.server.stop();
     fixture.server.configure(settings);
     fixture.server.start();
+}
+
+fn job_count(fixture: &Archiving) -> usize {
+    fixture
+        .cluster
+        .ctl(["get", "jobs", "-o", "json"])
+        .ok()
+        .rows()
+        .len()
 }
 
 #[test]
@@ -46,7 +56,10 @@ fn an_ordinary_restart_needs_no_backup() {
 #[test]
 fn a_period_with_minimal_wal_is_reported_and_refused_until_the_next_backup() {
     let mut fixture = start();
-    let _ = fixture.cluster.ctl(["backup", "pause", SOURCE]).ok();
+    // Backups fail while this file exists.
+    let obstacle = fixture.path("obstacle");
+    fs::write(&obstacle, "").unwrap();
+    fixture.reconfigure(|text| format!("{text}\n[hooks.main]\npre = 'test ! -e {obstacle:?}'\n"));
     restart(&mut fixture, "wal_level = minimal\nmax_wal_senders = 0");
     insert_word(&fixture.server, "b");
     restart(&mut fixture, "wal_level = replica\nmax_wal_senders = 10");
@@ -62,9 +75,10 @@ fn a_period_with_minimal_wal_is_reported_and_refused_until_the_next_backup() {
     let (position, _) = rest.split_once(',').unwrap();
     assert_eq!(restored_words(&fixture, "before", &["--lsn", position]), "a");
 
-    let _ = fixture.cluster.ctl(["backup", "resume", SOURCE]).ok();
-    wait::until("the requested backup", || {
-        (fixture.cluster.snapshots(SOURCE).len() > 1).then_some(())
+    wait::until("the requested backup", || (job_count(&fixture) > 1).then_some(()));
+    fs::remove_file(obstacle).unwrap();
+    wait::until("a backup", || {
+        (fixture.cluster.backup(SOURCE).code == 0).then_some(())
     });
     assert_eq!(restored_words(&fixture, "after", &[]), "ab");
 }
