@@ -8,11 +8,13 @@
 # HOLDFAST_BENCH_GB (5), HOLDFAST_BENCH_ROUNDS (3) and HOLDFAST_BENCH_SECONDS (60) set the size.
 # HOLDFAST_BENCH_STREAM_ONLY=1 measures only throughput, CPU time, memory, the recovery point and synchronous streaming.
 # HOLDFAST_BENCH_SUSTAINED_MINUTES adds a run of that length with Holdfast, which can include extra backups.
-# Needs root, FUSE, jq, PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
+# HOLDFAST_BENCH_CAUSE_ROUNDS adds that many rounds of short runs, which switch off one cost of the stream at a time.
+# Needs root, FUSE, jq, eatmydata, PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
 set -euo pipefail
 
 readonly GB=${HOLDFAST_BENCH_GB:-5} ROUNDS=${HOLDFAST_BENCH_ROUNDS:-3} LONG_RUN=${HOLDFAST_BENCH_SECONDS:-60}
 readonly STREAM_ONLY=${HOLDFAST_BENCH_STREAM_ONLY:-} SUSTAINED_MINUTES=${HOLDFAST_BENCH_SUSTAINED_MINUTES:-0}
+readonly CAUSE_ROUNDS=${HOLDFAST_BENCH_CAUSE_ROUNDS:-0} CAUSE_RUN=5
 readonly SHORT_RUN=$((LONG_RUN / 4)) TOOLS=(none pgbackrest holdfast) SOURCE=db1/postgres
 readonly DISK=/var/lib/postgresql PROGRAMS=/usr/lib/postgresql/15/bin CGROUPS=/sys/fs/cgroup RESULTS=/root/results
 declare -rA PORTS=([holdfast]=5432 [pgbackrest]=5433 [none]=5434 [restored]=5435)
@@ -130,11 +132,41 @@ measure_throughput() {
     if [ "$1" != none ] && [ -z "$STREAM_ONLY" ]; then measure_restore "$1"; fi
 }
 
+# measure_cause TOOL[-suspended]: while the agent is suspended, only the slot and its connection remain of the stream.
+measure_cause() {
+    local server=${1%-suspended}
+    if [ "$1" != "$server" ]; then systemctl kill --signal=STOP holdfast-agent; fi
+    record "short runs $STAGE, $1: transactions per second" "$(load "$server" "$CAUSE_RUN")"
+    systemctl kill --signal=CONT holdfast-agent
+}
+
+restart_controller() {
+    systemctl daemon-reload
+    systemctl restart holdfast-controller
+    wait_until has_job true 2>/dev/null
+}
+
+# The speed of a shared machine drifts, so many short runs resolve smaller differences than a few long ones.
+measure_causes() {
+    local override=/run/systemd/system/holdfast-controller.service.d
+    STAGE='with syncs' in_rounds "$CAUSE_ROUNDS" measure_cause "${TOOLS[@]}" holdfast-suspended
+    mkdir "$override"
+    printf '[Service]\nEnvironment=LD_PRELOAD=libeatmydata.so\n' >"$override/no-syncs.conf"
+    restart_controller
+    grep -q libeatmydata "/proc/$(systemctl show -P MainPID holdfast-controller)/maps"
+    settle holdfast
+    STAGE='without syncs' in_rounds "$CAUSE_ROUNDS" measure_cause none holdfast
+    rm -r "$override"
+    restart_controller
+    settle holdfast
+}
+
 measure_sustained_load() {
     local backups
     backups=$(count_jobs '.kind == "backup"')
     measure_load holdfast $((SUSTAINED_MINUTES * 60)) 'holdfast, sustained'
     record 'holdfast, sustained: extra backups' "$(count_jobs '.kind == "backup"') - $backups"
+    measure_restore holdfast
     settle holdfast
 }
 
@@ -224,17 +256,19 @@ measure_beside_test() {
     fi
 }
 
-# in_turn FUNCTION TOOL…: each round starts with another tool.
-in_turn() {
-    local tools=("${@:2}") tool
-    for _ in $(seq "$ROUNDS"); do
+# in_rounds COUNT FUNCTION TOOL…: each round starts with another tool.
+in_rounds() {
+    local tools=("${@:3}") tool
+    for _ in $(seq "$1"); do
         for tool in "${tools[@]}"; do
-            "$1" "$tool"
-            settle "$tool"
+            "$2" "$tool"
+            settle "${tool%-suspended}"
         done
         tools=("${tools[@]:1}" "${tools[0]}")
     done
 }
+
+in_turn() { in_rounds "$ROUNDS" "$@"; }
 
 # The measurements that HOLDFAST_BENCH_STREAM_ONLY omits.
 measure_other_work() {
@@ -260,6 +294,7 @@ run_on_host() {
     in_turn measure_recovery_point holdfast
     record 'holdfast: MB of WAL since protect' "$(sql holdfast 'SELECT wal_bytes FROM pg_stat_wal') / 1e6 - $initial_wal / 1e6"
     if [ -z "$STREAM_ONLY" ]; then measure_other_work; fi
+    if ((CAUSE_ROUNDS > 0)); then measure_causes; fi
     if ((SUSTAINED_MINUTES > 0)); then measure_sustained_load; fi
     record 'holdfast: peak memory of the agent, MiB' \
         "$(awk '$1 == "VmHWM:" { print $2 }' "/proc/$(systemctl show -P MainPID holdfast-agent)/status") / 1024"
