@@ -64,7 +64,7 @@ impl Server {
     pub fn wait_streamed(&self) {
         let end = self.query("SELECT pg_current_wal_flush_lsn()");
         let confirmed = format!(
-            "SELECT count(*) FROM pg_stat_replication WHERE application_name = '{SLOT}' AND replay_lsn >= '{end}'"
+            "SELECT count(*) FROM pg_stat_replication WHERE application_name ~ '^holdfast_' AND replay_lsn >= '{end}'"
         );
         wait::until("the agent to confirm the WAL", || {
             (self.number(&confirmed) > 0).then_some(())

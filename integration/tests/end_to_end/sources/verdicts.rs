@@ -157,7 +157,7 @@ pub(crate) fn recover(cluster: &Cluster, arguments: &str) -> Output {
     )
 }
 
-fn state_of(cluster: &Cluster, source: &str) -> String {
+pub(super) fn state_of(cluster: &Cluster, source: &str) -> String {
     let status = ctl(cluster, "status -o json").json();
     let mut rows = status["protection"].as_array().unwrap().iter();
     let row = rows.find(|row| row["source"] == source).unwrap();

@@ -1,7 +1,7 @@
 //! Sources whose data moves, is upgraded, is paused or ends, and what their verdicts and restores say afterwards.
 
 use super::{Host, postgres::selector};
-use crate::sources::{redis::assert_reports, verdicts::recover};
+use crate::sources::{redis::assert_reports, verdicts::{recover, state_of}};
 use holdfast_integration::harness::{
     Output, Server,
     exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
@@ -12,12 +12,7 @@ use std::{fs, os::unix::fs::symlink, path::Path};
 
 impl Host {
     fn state_of(&self, source: &str) -> String {
-        let status = self.ctl("status -o json").json();
-        let mut all = status["protection"].as_array().unwrap().iter();
-        all.find(|row| row["source"] == source).unwrap()["state"]
-            .as_str()
-            .unwrap()
-            .into()
+        state_of(&self.cluster, source)
     }
 }
 
@@ -155,6 +150,30 @@ fn a_table_that_becomes_unlogged_after_the_backup_is_a_risk_and_makes_restores_p
         let state = if code == 0 { "protected" } else { "at-risk" };
         wait::until(state, || (host.state_of("db1/postgres") == state).then_some(()));
     }
+}
+
+#[test]
+fn a_new_unlogged_table_remains_a_risk_after_a_restart_of_the_agent() {
+    let mut host = Host::join("");
+    let mut server = Server::init_small(host.base.path(), "main");
+    server.start();
+    let _ = host.protect(&selector(&server)).ok();
+    server.execute("CREATE UNLOGGED TABLE cache AS SELECT 1 AS i");
+    // The agent reads only its last segment again.
+    for number in 0..2 {
+        server.execute("SELECT pg_switch_wal()");
+        server.execute(&format!("CREATE TABLE later{number} ()"));
+    }
+    server.wait_streamed();
+    host.agent.kill();
+    wait::until("the agent to disconnect", || (!host.cluster.is_connected("db1")).then_some(()));
+    host.agent = Host::start_agent(&host.cluster, "db1");
+    let is_reported = || host.ctl("status").text().contains("unlogged tables of database postgres");
+    wait::until("the report", || is_reported().then_some(()));
+    assert_eq!(host.state_of("db1/postgres"), "at-risk");
+    assert_eq!(host.cluster.snapshots("db1/postgres").len(), 1);
+    server.execute("DROP TABLE cache");
+    wait::until("protection", || (host.state_of("db1/postgres") == "protected").then_some(()));
 }
 
 #[test]

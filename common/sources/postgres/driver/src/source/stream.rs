@@ -159,12 +159,14 @@ impl WalFollower {
             let wal_dir = view.data_directory.as_ref().map(|dir| dir.join("pg_wal"));
             let guard = tokio::spawn(run.slot().guard(context.clone(), wal_dir, self.is_synchronous));
             self.saved_state.lock().guard = Some(AbortOnDropHandle::new(guard));
+            let report = || run.update_report();
+            let unlogged = (self.unlogged).watch(&context.dir, &run.settings, &self.watch, self.has_members(), report);
             tokio::select! {
                 () = run.monitor() => Err(unavailable("the replication slot is being replaced")),
                 () = self.retention.releasing.notified() => Err(unavailable(
                     "WAL is written faster than it is stored, so the slot was dropped before it fills the server's disk",
                 )),
-                never = self.unlogged.watch(context, &run.settings, &self.watch, || run.update_report()), if !section.omit_unlogged => match never {},
+                ended = unlogged, if !section.omit_unlogged => ended.map(|never| match never {}),
                 result = run.stream(&view) => result,
             }
         };
@@ -434,6 +436,7 @@ impl FollowerRun<'_> {
             segment_size: view.segment_size,
             wal_dir: data_dir.map(|dir| dir.join("pg_wal")),
             watch: &self.follower.watch,
+            unlogged: &self.follower.unlogged,
             files,
         };
         transfer.complete_journal().await?;

@@ -59,6 +59,22 @@ pub async fn gaps(settings: &ServerSettings, cancel: &Arc<AtomicBool>, oids: &BT
     gaps
 }
 
+/// The OIDs of the databases in which a query finds unlogged tables.
+pub async fn databases_with_tables(settings: &ServerSettings) -> BTreeSet<u32> {
+    const DATABASES: &str = "SELECT oid || ' ' || datname FROM pg_database \
+        WHERE datallowconn AND NOT datistemplate AND has_database_privilege(oid, 'CONNECT')";
+    let (cancel, deadline) = (Arc::default(), Instant::now() + TIMEOUT);
+    let rows = names(settings, &cancel, None, DATABASES, deadline).await;
+    let mut found = BTreeSet::new();
+    for (oid, database) in rows.iter().flatten().filter_map(|row| row.split_once(' ')) {
+        let tables = names(settings, &cancel, Some(database), TABLES, deadline).await;
+        if tables.is_ok_and(|tables| !tables.is_empty()) {
+            found.extend(oid.parse::<u32>());
+        }
+    }
+    found
+}
+
 async fn names(
     settings: &ServerSettings,
     cancel: &Arc<AtomicBool>,

@@ -42,15 +42,7 @@ fn an_ordinary_restart_needs_no_backup() {
     insert_word(&fixture.server, "b");
     fixture.wait_streamed();
     assert_eq!(restored_words(&fixture, "copy", &[]), "ab");
-    assert_eq!(
-        fixture
-            .cluster
-            .ctl(["get", "jobs", "-o", "json"])
-            .ok()
-            .rows()
-            .len(),
-        1
-    );
+    assert_eq!(job_count(&fixture), 1);
 }
 
 #[test]

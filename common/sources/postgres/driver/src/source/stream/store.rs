@@ -10,6 +10,7 @@
 use super::{
     archiver::{Archiver, Finished},
     temporary_slot::TemporarySlot,
+    unlogged::UnloggedTables,
 };
 use crate::source::connection::failure;
 use bytes::Bytes;
@@ -87,6 +88,7 @@ pub(super) struct Destination<'a> {
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<&'a Path>,
     pub watch: &'a Mutex<WalWatch>,
+    pub unlogged: &'a UnloggedTables,
 }
 
 /// The WAL of one connection.
@@ -380,6 +382,8 @@ impl<'a> WalStore<'a> {
     /// Passes the complete segment to the archiver, and begins the next one.
     async fn finish_segment(&mut self, is_switched: bool) -> Result<()> {
         self.check_wal_level();
+        let Destination { unlogged, watch, .. } = self.destination;
+        unlogged.save(&self.context.dir, watch)?;
         let (segment, end) = (self.segment, self.end());
         let next = segment.next();
         let next = next.ok_or_else(|| fault::invalid("the WAL has reached its last segment"))?;

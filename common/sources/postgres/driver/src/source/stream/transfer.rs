@@ -10,6 +10,7 @@ use super::{
     receiver::Receiver,
     store::{Destination, EndReason, Overlap, Progress, WalStore, diverged},
     temporary_slot::TemporarySlot,
+    unlogged::UnloggedTables,
     wal_files::WalFiles,
 };
 use crate::{
@@ -66,6 +67,7 @@ pub(super) struct Transfer<'a> {
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<PathBuf>,
     pub watch: &'a Mutex<WalWatch>,
+    pub unlogged: &'a UnloggedTables,
     /// Set if the WAL of the current timeline is read from the server's files.
     pub files: Option<WalFiles>,
 }
@@ -78,6 +80,10 @@ impl Transfer<'_> {
         }
         let (mut from, overlap) = self.start_position()?;
         self.check_current_segment(&mut connection).await?;
+        // Without a usable cursor, a rollback within the segment would go unnoticed. A backup does not depend on that WAL.
+        if overlap.is_some_and(|overlap| overlap.digest.is_none()) {
+            self.context.request_backup();
+        }
         let mut progress = Progress {
             overlap,
             confirmed: Lsn::ZERO,
@@ -93,6 +99,7 @@ impl Transfer<'_> {
             temporary_slot: self.temporary_slot.as_ref(),
             wal_dir: self.wal_dir.as_deref(),
             watch: self.watch,
+            unlogged: self.unlogged,
         };
         let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
         loop {
