@@ -37,8 +37,7 @@ pub use config::{
     includes::{ConfigFiles, ConfigSyntax, FlatConfig},
     isolation::{Handling, Isolation, Location, OUTSIDE_SETTINGS, SAVED_PREFIX, is_on, isolating_settings},
     restored_settings::{
-        Adjustments, Promotion, RESTORED_SETTING, RETURN_TO_PRODUCTION, ServerRole, adjust_settings,
-        end_recovery, promote,
+        Adjustments, Promotion, RESTORED_SETTING, RETURN_TO_PRODUCTION, ServerRole, adjust_settings, promote,
     },
     standby_limits::LimitTooLow,
     standby_names::StandbyNames,

@@ -8,7 +8,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Output, Server,
         archiving::SOURCE,
-        exit_code::{FINDINGS, INVALID, NOT_FOUND},
+        exit_code::{INVALID, NOT_FOUND},
         transfers,
     },
     seed::{self, Rng},
@@ -444,7 +444,7 @@ fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
 }
 
 #[test]
-fn check_reports_a_recovery_target_that_standbys_would_inherit() {
+fn a_server_that_its_service_starts_leaves_no_recovery_target_for_standbys() {
     let mut fixture = Fixture::start();
     let id = fixture.backup();
     fixture.archiving.archive_all();
@@ -464,14 +464,11 @@ fn check_reports_a_recovery_target_that_standbys_would_inherit() {
         (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
     });
 
-    let fix = "ALTER SYSTEM RESET recovery_target;";
-    let found = cluster.ctl(["check", SOURCE]).expect_code(FINDINGS).text();
-    assert!(found.contains(fix), "{found}");
-    server.execute(fix);
-    server.execute("SELECT pg_reload_conf()");
-    wait::until("the finding to disappear", || {
-        (!cluster.ctl(["check", SOURCE]).text().contains(fix)).then_some(())
+    wait::until("the server to reload its settings", || {
+        server.query("SHOW recovery_end_command").is_empty().then_some(())
     });
+    let report = cluster.ctl(["check", SOURCE]).text();
+    assert!(!report.contains("recovery_target"), "{report}");
 
     let mut standby = server.standby(base.path(), "standby");
     standby.start();
@@ -479,6 +476,9 @@ fn check_reports_a_recovery_target_that_standbys_would_inherit() {
     wait::until("the standby to follow", || {
         (standby.number("SELECT count(*) FROM marks") == 1).then_some(())
     });
+    let inherited = "SELECT string_agg(name || '=' || setting, ' ') FROM pg_settings WHERE setting <> boot_val \
+        AND name ~ '^(recovery_target|recovery_end_command|restore_command)'";
+    assert_eq!(standby.query(inherited), "");
     standby.stop();
     fixture.archiving.server.stop();
 }

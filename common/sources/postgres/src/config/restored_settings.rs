@@ -199,18 +199,6 @@ pub fn promote(auto: &mut SettingsFile, has_recovered: bool) -> Result<Option<Pr
     ))
 }
 
-/// Gives the recovery settings in `auto` neutral values after a production server has finished its recovery, so that
-/// its standbys do not inherit the target. `restore_command` is the command that the restore has set. Returns whether
-/// the file was changed.
-pub fn end_recovery(auto: &mut SettingsFile, restore_command: &str) -> Result<bool, PgError> {
-    if auto.get(RESTORED_SETTING).is_some() || auto.get("restore_command").as_deref() != Some(restore_command)
-    {
-        return Ok(false);
-    }
-    let names = recovery_settings_in(auto);
-    forget_recovery(auto, &names).map(|()| true)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

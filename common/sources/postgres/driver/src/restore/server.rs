@@ -197,11 +197,7 @@ impl Starting {
                 // A server reports "ready" as soon as it answers queries, so also check that recovery has ended.
                 (true, Some(PidFileState::Ready)) if control.state == DbState::InProduction => {
                     let started = describe_ready(dir, &control, &self.old_timelines, log)?;
-                    let started = replay_end::check(started, self.last_commit)?;
-                    if let Err(error) = running::forget_target(dir, bin, &start.dir) {
-                        tracing::warn!(%error, "cannot reset the recovery target; `holdfastctl check` gives the statement");
-                    }
-                    return Ok(started);
+                    return replay_end::check(started, self.last_commit);
                 }
                 (true, Some(PidFileState::Ready | PidFileState::Standby)) if accepts_standby => {
                     return Ok(Started {

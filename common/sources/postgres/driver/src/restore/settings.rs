@@ -6,7 +6,7 @@
 mod node;
 
 use super::{
-    Backup, Note, Plan, SavedConfig, StartMode,
+    Backup, NO_ARCHIVE, Note, Plan, SavedConfig, StartMode,
     files::{self, Owner},
     node_settings::{NodeSettings, Values},
     plan::owner_view::OwnerView,
@@ -82,6 +82,13 @@ impl ConfigWriter<'_> {
             limits,
         )
         .map_err(invalid_settings)?;
+        if recovery.is_some() {
+            let command = recovery_end_command();
+            config
+                .auto
+                .set("recovery_end_command", &command)
+                .map_err(invalid_settings)?;
+        }
         self.note_isolation(&adjustments.isolation);
         if !self.role.is_copy() && is_primary {
             if config.is_of_patroni() {
@@ -378,6 +385,27 @@ impl ConfigWriter<'_> {
             next: next.into(),
         });
     }
+}
+
+/// The command with which a server resets the settings of its recovery, so that its standbys do not inherit them. The
+/// server runs it in the data directory before it accepts writes, whichever program has started it.
+///
+/// The settings get neutral values, because other files may have old ones. A `restore_command` of the user's is retained.
+/// Only standard programs are used, because a container has no agent.
+fn recovery_end_command() -> String {
+    let edits = [
+        r"s/^(recovery_target(_lsn|_name|_time|_xid)?|recovery_end_command) =.*/\1 = ''/",
+        r"s/^(recovery_target_timeline) =.*/\1 = 'latest'/",
+        "/^recovery_target_(action|inclusive) =/d",
+        &format!(r"s,^(restore_command) = '{NO_ARCHIVE}',\1 = '',"),
+    ]
+    .join(";");
+    // A single-user server writes a negative process ID, which would signal a process group. The exit code of a missing
+    // program would stop the server.
+    format!(
+        "f=postgresql.auto.conf; LC_ALL=C sed -E \"{edits}\" $f >$f.tmp && sync $f.tmp && mv -f $f.tmp $f && \
+         kill -HUP $(sed -n '1s/^[0-9]/&/p' postmaster.pid) || exit 1"
+    )
 }
 
 fn is_same_path(one: &Path, other: &Path) -> bool {

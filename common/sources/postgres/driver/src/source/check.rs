@@ -28,7 +28,9 @@ use std::{
 const SETTINGS_QUERY: &str = "SELECT current_setting('archive_mode'), current_setting('archive_command'), \
     current_setting('data_checksums'), current_setting('full_page_writes'), current_setting('fsync'), \
     current_setting('max_replication_slots')::int8, (SELECT count(*) FROM pg_replication_slots), \
-    extract(epoch FROM current_setting('archive_timeout')::interval)::int8, current_setting('recovery_target_timeline') = 'latest'";
+    extract(epoch FROM current_setting('archive_timeout')::interval)::int8, \
+    (SELECT setting = 'latest' OR (pending_restart AND NOT pg_is_in_recovery()) FROM pg_settings \
+    WHERE name = 'recovery_target_timeline')";
 /// `archive_library` exists only in version 15 and later.
 const ARCHIVE_LIBRARY_QUERY: &str = "SELECT current_setting('archive_library', true)";
 /// The setting that holds a recovery target, or null. A setting that was reset keeps its value until the next restart.

@@ -1,9 +1,7 @@
 //! Examines and stops a server that may be running, through the handle of its data directory.
 
 use super::{PID_FILE, PID_FILE_LEN_MAX, PidFileState, Start, programs, running_state};
-use crate::restore::{DataDir, NO_ARCHIVE, error::PostgresError, files};
-use holdfast_core::limits::PG_SETTINGS_MAX;
-use holdfast_postgres::{SettingsFile, end_recovery};
+use crate::restore::{error::PostgresError, files};
 use holdfast_process::{Network, RunAs};
 use holdfast_restore::{Result, error::io_error};
 use std::{
@@ -81,22 +79,6 @@ pub(crate) fn check_configuration(dir: BorrowedFd<'_>, start: &Start) -> Result<
         what,
         reason,
     ))
-}
-
-/// Resets the recovery settings of a production server that has finished its recovery, and reloads it. A copy keeps
-/// them.
-pub(super) fn forget_target(dir: &DataDir, bin: &Path, path: &Path) -> Result<()> {
-    const AUTO_CONF: &str = "postgresql.auto.conf";
-    let invalid = |source| PostgresError::file(dir.display_path(AUTO_CONF), source);
-    let text = dir.read(AUTO_CONF, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
-    let mut auto = SettingsFile::parse(&text).map_err(invalid)?;
-    if end_recovery(&mut auto, NO_ARCHIVE).map_err(invalid)? {
-        dir.write(AUTO_CONF, auto.render())?;
-        let mut command = dir.owner().command(&bin.join("pg_ctl"), Network::Shared);
-        command.args(["reload", "--silent", "--pgdata"]).arg(path);
-        command.current_dir("/").output().map_err(io_error("run", bin))?;
-    }
-    Ok(())
 }
 
 /// Shuts down the server in the directory `dir`, whose path is `path`, and waits for it. Sessions are disconnected.
