@@ -65,6 +65,17 @@ impl StreamState {
         self.followers.is_delayed && (self.followers.best()).is_none_or(|(_, report)| report.durable_at == 0)
     }
 
+    /// Whether `protect` has set up a source on a replicated cluster, all its agents report, and it has never had WAL. If
+    /// all its servers are standbys, no stream has stopped.
+    fn awaits_first_primary(&self, source: &Source) -> bool {
+        let reports = self
+            .followers
+            .agents
+            .iter()
+            .filter(|(_, report)| report.is_some());
+        source.nodes.first.is_some() && source.journal.is_none() && reports.count() == source.agents().count()
+    }
+
     /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
     fn recoverable_until(&self) -> Option<UnixMillis> {
         let streamed = self.coverage.periods.last().map(|period| period.to);
@@ -93,6 +104,16 @@ impl Health {
             Concern::new(kind, format!("{key} {name}"), name.to_string(), text)
         };
         let (state, recording) = streams.followers.evaluate(now);
+        if state == "standby" && streams.awaits_first_primary(source) {
+            let text = "its server is a standby, so a restore reaches only the end of a backup";
+            report.concerns.push(Concern {
+                is_quiet: true,
+                ..concern_for(kinds::wal_not_archived(name), "standby", text).with_remedy(
+                    "for point-in-time recovery, run `holdfast-agent protect postgres` on the primary's host",
+                )
+            });
+            return Ok(None);
+        }
         let has_stopped = matches!(recording, RecordingState::Failing(..));
         let mut wait_reason = None;
         // Why new data is not becoming recoverable, and the remedy.

@@ -136,6 +136,14 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
         limits: &HostLimits::default(),
     };
     if let Some(existing) = cx.txn.source(name)? {
+        if lacks_stream(cx, &existing, new)? {
+            set_withdrawn(cx, name, false)?;
+            super::source_members::update_settings(cx, &existing, Vec::new(), true)?;
+            return Ok(Reply::Put {
+                created: false,
+                changed: true,
+            });
+        }
         if existing.is_deleted() || !has_same_data(&existing, new) {
             return refuse::conflict(format!(
                 "source {name} already exists with other paths, exclusions or settings, which only an administrator can change; choose another name with --name"
@@ -165,6 +173,21 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
     };
     cx.txn.put(keys::registration(name), &registration)?;
     Ok(reply)
+}
+
+/// Whether the host asks to stream a source that it has registered without streaming, as earlier versions did on a standby.
+/// A source that has a journal was streamed or archived before, so its setting is an administrator's choice.
+fn lacks_stream<R: Read>(cx: &Context<'_, '_, R>, existing: &Source, new: &NewSource) -> Outcome<bool> {
+    let (Some(old), Some(wanted)) = (&existing.postgres, &new.postgres) else {
+        return Ok(false);
+    };
+    Ok(old.streaming.is_none()
+        && wanted.streaming.is_some()
+        && old.cluster == wanted.cluster
+        && old.members.is_empty()
+        && existing.journal.is_none()
+        && level::in_force(&*cx.txn)? >= level::OUTCOMES
+        && cx.txn.registration(&new.source)?.is_created_by_host)
 }
 
 /// Whether an existing source backs up what the host asks for. An administrator may have changed its other settings.

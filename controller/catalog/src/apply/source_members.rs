@@ -66,7 +66,9 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange
         let mut members = spec.members.clone();
         members.retain(|member| member != agent);
         members.extend(is_member.then(|| agent.clone()));
-        set_members(cx, &source, members)?;
+        // Earlier versions registered the source of a standby without streaming.
+        let adds_stream = spec.members.is_empty() && spec.streaming.is_none() && source.nodes.first.is_some();
+        update_settings(cx, &source, members, adds_stream)?;
     }
     Ok(Reply::Put {
         created: source.nodes.applicants.contains(agent),
@@ -137,9 +139,13 @@ fn share_keys<R: Read>(
     Ok(cx.txn.put(keys::agent(name), &agent)?)
 }
 
-/// Changes the `members` setting. A source that `protect` has set up on a standby starts to stream when it gains its
-/// first member.
-fn set_members<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, members: Vec<Name>) -> Outcome<()> {
+/// Changes the `members` setting, and turns on asynchronous streaming if `adds_stream` is set.
+pub(super) fn update_settings<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source: &Source,
+    members: Vec<Name>,
+    adds_stream: bool,
+) -> Outcome<()> {
     let (name, mut postgres) = (&source.source, source.postgres.clone());
     let mut document: Value = serde_json::from_str(&source.document).unwrap_or_default();
     let (Some(spec), Some(text)) = (
@@ -148,7 +154,7 @@ fn set_members<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, members: V
     ) else {
         return refuse::invalid(format!("the document of {name} has no `postgres` settings"));
     };
-    if spec.members.is_empty() && spec.streaming.is_none() && source.nodes.first.is_some() {
+    if adds_stream {
         spec.streaming = Some(Streaming::Async);
         text.insert("streaming".into(), json!("async"));
         // The stream does not continue the existing snapshots.

@@ -4,5 +4,6 @@ mod failovers;
 mod hosts;
 mod ledger;
 mod patroni;
+mod promotions;
 mod runbook;
 mod setup;

@@ -56,8 +56,6 @@ pub struct SourceData {
     pub expects_gaps: bool,
     /// Whether the plan omits the check of the source.
     pub skips_check: bool,
-    /// The subject of the findings of the check that the plan has already explained.
-    pub expected_finding: Option<&'static str>,
 }
 
 /// Whether changes start backups of a source after its registration.

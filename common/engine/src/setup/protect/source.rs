@@ -46,7 +46,7 @@ pub async fn register_all<'a>(
     }
     for (name, data) in registered {
         if !data.skips_check {
-            add_check(host, plan, name.clone(), data.expected_finding);
+            add_check(host, plan, name.clone());
         }
         plan.step(BACKUP_STEP, back_up(host, name, data.expects_gaps));
     }
@@ -63,7 +63,7 @@ pub async fn register_node<'a>(
     request: JoinClusterRequest,
     next: Option<String>,
 ) -> Result<()> {
-    let (registrar, expected) = (&host.registrar, data.expected_finding);
+    let registrar = &host.registrar;
     let expects_gaps = data.expects_gaps;
     let source = registrar.source(&record.name);
     let (text, needs_approval) = if record.agent.as_ref() == Some(&source.agent) {
@@ -98,7 +98,7 @@ pub async fn register_node<'a>(
         next.map_or(Ok(()), |next| Err(refusal(ErrorKind::Partial, text, next)))
     });
     if is_complete {
-        add_check(host, plan, record.name.clone(), expected);
+        add_check(host, plan, record.name.clone());
         plan.step(BACKUP_STEP, back_up(host, record.name.clone(), expects_gaps));
     }
     Ok(())
@@ -166,14 +166,13 @@ async fn add_registration<'a>(
     Ok(())
 }
 
-fn add_check<'a>(host: &'a Host, plan: &mut Plan<'a>, name: Name, expected: Option<&'static str>) {
+fn add_check<'a>(host: &'a Host, plan: &mut Plan<'a>, name: Name) {
     plan.step(format!("Check {}", host.registrar.source(&name)), async move {
         for finding in host
             .registrar
             .check(&name)
             .await?
             .iter()
-            .filter(|finding| expected != Some(finding.what.as_str()))
             .filter(|finding| finding.code() != Code::Note)
         {
             print(&format!(

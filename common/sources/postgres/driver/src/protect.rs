@@ -119,7 +119,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     if is_replicated {
         cluster.add_notes(&mut plan);
     }
-    // A standby's source starts to stream when another node joins it.
+    // A standby's source starts to stream when it is promoted, or when its primary joins it.
     let (mut limit, mut max_replay_mib) = (None, 0);
     if record.is_streamed || shared.is_some() {
         max_replay_mib = admin.value(max_replay::DEFAULT_MIB_QUERY).await?;
@@ -214,7 +214,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;
     let data = SourceData {
         kind: KIND,
-        is_continuous: record.is_streamed,
+        is_continuous: cluster.wants_stream(),
         max_replay_mib,
         expects_gaps,
         is_upgraded,
@@ -222,8 +222,6 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
             .filter(|_| shared.is_none())
             .and_then(|id| id.parse().ok())
             .map_or(0, i64::cast_unsigned),
-        // The plan has already stated that a standby's WAL is not archived.
-        expected_finding: (!record.is_streamed).then_some("socket"),
         ..SourceData::default()
     };
     if shared.is_some() {
@@ -252,12 +250,12 @@ async fn check_record(
     server: &PostgresServer,
     record: &mut Record,
 ) -> Result<bool> {
-    if host.is_new(record) {
-        if let Some(section) = location::section_of(host, server) {
-            return Err(selector::already_configured(KIND, section));
-        }
-        record.is_streamed = !admin.is_true("pg_is_in_recovery()").await?;
+    if host.is_new(record)
+        && let Some(section) = location::section_of(host, server)
+    {
+        return Err(selector::already_configured(KIND, section));
     }
+    record.is_streamed |= !admin.is_true("pg_is_in_recovery()").await?;
     let system_id: String = admin
         .value("SELECT system_identifier FROM pg_control_system()")
         .await?;
@@ -339,8 +337,8 @@ fn add_server_notes(
     match (record.is_streamed, server.is_standby) {
         (true, false) => plan.note(format!("WAL is streamed through the slot {slot}, by default asynchronously. Each backup starts with an immediate checkpoint.")),
         (true, true) => plan.note(format!("This server is a standby. After a promotion, it takes the backups, and its WAL is streamed asynchronously through the slot {slot}.")),
-        (false, true) => plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary too."),
-        (false, false) => plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add."),
+        (false, true) => plan.note("This server is a standby, so its WAL is streamed only after a promotion. Until then, a restore reaches only the end of a backup. For point-in-time recovery now, protect the primary too."),
+        (false, false) => plan.note("Point-in-time recovery requires `streaming: async` in the source, which an administrator can add."),
     }
     let owner = RunAs {
         uid: server.owner.uid,

@@ -139,6 +139,11 @@ impl Cluster {
                 .is_some_and(|found| has_primary(&found.source))
     }
 
+    /// Whether the source is to be registered with streaming. One with several members keeps its setting.
+    pub fn wants_stream(&self) -> bool {
+        (self.found.as_ref()).is_none_or(|found| found.source.members.len() < 2 || found.source.is_streamed)
+    }
+
     /// Explains what the other nodes of a replicated cluster need.
     pub fn add_notes(&self, plan: &mut Plan<'_>) {
         if !self.accepts_members {
@@ -288,7 +293,9 @@ fn has_primary(source: &ClusterSource) -> bool {
 /// The sources that `protect` has created and that no other server on this host uses, the streamed ones first.
 fn candidates(host: &Host, record: &Record, roles: &Roles, response: FindClusterResponse) -> Vec<Candidate> {
     let sources = response.sources.into_iter().filter(|_| response.accepts_members);
-    let candidates = sources.filter_map(|source| {
+    let candidates = sources.filter_map(|mut source| {
+        // A source that has only a standby does not stream yet, so it is no evidence of where the primary is.
+        source.is_streamed &= source.members.len() > 1 || source.upstream.is_empty() || has_primary(&source);
         let name: SourceRef = source.source.parse().ok()?;
         let mut sections = CLUSTERS.of(&host.config).iter();
         let is_available = match sections.find(|(_, section)| section.source.as_ref() == Some(&name)) {
