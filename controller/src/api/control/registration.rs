@@ -10,7 +10,7 @@ use crate::{
         registration::{RegistrationChange, RegistrationQueries as _, not_permitted},
     },
     error::{Error, Result},
-    scheduling::newest_restorable,
+    scheduling::{Observed, newest_restorable},
     scope::Scope,
     wire::{id, invalid, new_source, wire_job},
 };
@@ -228,7 +228,10 @@ impl Control {
             .streams
             .iter()
             .find(|stream| stream.source == name.to_string());
+        let caller = Observed::of(&name, agent, &*self.fleet);
         Ok(v1::GetOwnSourceResponse {
+            role: caller.role().into(),
+            is_streamed_by_caller: caller.is_streaming,
             state: health.state.as_str().into(),
             reason: health.reason.clone(),
             stream_state: stream.map(|stream| stream.state.clone()).unwrap_or_default(),

@@ -56,6 +56,8 @@ pub struct SourceData {
     pub expects_gaps: bool,
     /// Whether the plan omits the check of the source.
     pub skips_check: bool,
+    /// Whether this host's server is a primary, which is protected only if a shared source streams from this host.
+    pub needs_own_stream: bool,
 }
 
 /// Whether changes start backups of a source after its registration.

@@ -11,7 +11,7 @@ use super::{
 use holdfast_core::{Code, ErrorKind, Name, Result};
 use holdfast_job::stored::PathProblem;
 use holdfast_proto::{
-    job_state,
+    job_state, node_role,
     v1::{CheckFinding, GetOwnSourceResponse, JoinClusterRequest},
 };
 use std::cell::Cell;
@@ -65,6 +65,7 @@ pub async fn register_node<'a>(
 ) -> Result<()> {
     let registrar = &host.registrar;
     let expects_gaps = data.expects_gaps;
+    let needs_own_stream = data.needs_own_stream;
     let source = registrar.source(&record.name);
     let (text, needs_approval) = if record.agent.as_ref() == Some(&source.agent) {
         add_registration(host, plan, record, data).await?;
@@ -99,9 +100,36 @@ pub async fn register_node<'a>(
     });
     if is_complete {
         add_check(host, plan, record.name.clone());
-        plan.step(BACKUP_STEP, back_up(host, record.name.clone(), expects_gaps));
+        let name = record.name.clone();
+        plan.step(BACKUP_STEP, async move {
+            if needs_own_stream {
+                await_own_stream(host, &name).await?;
+            }
+            back_up(host, name, expects_gaps).await
+        });
     }
     Ok(())
+}
+
+/// Fails unless a shared source comes to stream from this host. The wait is longer than the one that follows a promotion.
+async fn await_own_stream(host: &Host, name: &Name) -> Result<()> {
+    // An older controller reports no role.
+    let is_followed = |state: &GetOwnSourceResponse| state.is_streamed_by_caller || state.role.is_empty();
+    let state = host.registrar.wait_for_state(name, is_followed).await?;
+    if is_followed(&state) {
+        return Ok(());
+    }
+    let (source, agent) = (host.registrar.source(name), host.registrar.agent());
+    let next = if state.role == node_role::COPY {
+        format!(
+            "if it has replaced the primary, stop that one, and run this on a controller; otherwise, make it a standby again:\n    holdfastctl agent set-primary {source} {agent}"
+        )
+    } else {
+        format!("for the reason, run on a controller: holdfastctl check {source} --agent {agent}")
+    };
+    let text =
+        format!("this server is not protected: it accepts writes, but {source} does not stream from it");
+    Err(refusal(ErrorKind::Findings, text, next))
 }
 
 async fn add_registration<'a>(

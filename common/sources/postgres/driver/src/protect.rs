@@ -215,6 +215,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     let data = SourceData {
         kind: KIND,
         is_continuous: cluster.wants_stream(),
+        needs_own_stream: cluster.wants_stream() && !roles.is_on_standby,
         max_replay_mib,
         expects_gaps,
         is_upgraded,

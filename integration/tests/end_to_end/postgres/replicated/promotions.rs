@@ -1,7 +1,10 @@
 //! `protect postgres` on a standby that is promoted.
 
 use super::hosts::{Hosts, UNFINISHED};
-use holdfast_integration::{harness::Server, wait};
+use holdfast_integration::{
+    harness::{Server, exit_code::FINDINGS},
+    wait,
+};
 
 const NOTES: &str = "SELECT string_agg(note, ' ' ORDER BY id) FROM notes";
 const STANDBY_SOURCE: &str = "db2/postgres";
@@ -74,4 +77,27 @@ fn repeating_the_set_up_streams_a_source_that_was_registered_without_streaming()
     note(&db2, "after");
     hosts.await_protected(STANDBY_SOURCE, "db2");
     assert_eq!(hosts.query_copy(STANDBY_SOURCE, NOTES), "after");
+}
+
+#[test]
+fn a_promoted_member_is_protected_only_once_the_source_follows_it() {
+    let base = Server::base();
+    let (mut db1, db2) = pair(base.path());
+    let hosts = Hosts::start(&["db1", "db2 --vault db1"]);
+    let _ = hosts.protect("db1", db1.data(), "").ok();
+    db2.wait_for_replay_of(&db1);
+    let _ = hosts.protect("db2", db2.data(), "").ok();
+    hosts.await_node("db2", "ready", true);
+    db2.execute("SELECT pg_promote()");
+    note(&db2, "after");
+    hosts.await_node("db2", "role", "copy");
+
+    let refusal = hosts.protect("db2", db2.data(), "").expect_code(FINDINGS);
+    assert!(!refusal.text().contains("is protected"), "{refusal:?}");
+
+    db1.stop();
+    hosts.follow_advice(&refusal.stderr);
+    let _ = hosts.protect("db2", db2.data(), "").ok();
+    hosts.await_protected("db1/postgres", "db2");
+    assert_eq!(hosts.query_copy("db1/postgres", NOTES), "after");
 }

@@ -7,6 +7,11 @@ use holdfast_net::retry::across_failover;
 use holdfast_proto::v1;
 
 impl Registrar {
+    /// The name of this host's agent.
+    pub(crate) fn agent(&self) -> &Name {
+        &self.agent
+    }
+
     /// Makes a name on this host stand for another host's source in all later calls.
     pub fn alias(&self, name: &Name, source: &SourceRef) {
         self.aliases.lock().insert(name.clone(), source.clone());
