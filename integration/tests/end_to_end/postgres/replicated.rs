@@ -5,5 +5,6 @@ mod hosts;
 mod ledger;
 mod patroni;
 mod promotions;
+mod remote_slots;
 mod runbook;
 mod setup;

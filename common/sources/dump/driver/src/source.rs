@@ -26,7 +26,7 @@ use async_trait::async_trait;
 use bases::{Exporter, FinishedBase};
 use follower::DumpFollower;
 use holdfast_core::{Code, Fault, HasKind as _, Result, SnapshotId, SourceRef, UnixMillis, fault};
-use holdfast_driver_postgres::source::hosts::Hosts;
+use holdfast_driver_postgres::source::{hosts::Hosts, patroni::SlotCheck};
 use holdfast_dump::{
     Client, DumpError, Server, ServerConfig, Settings,
     backup::Plan,
@@ -154,6 +154,14 @@ impl Backup {
         }
         let advice = readiness.obstacles.into_iter().chain(readiness.warnings);
         found.extend(advice.map(|advice| finding(advice.subject, advice.description, advice.remedy)));
+        let slot_check = SlotCheck {
+            slot: slot_name(&exporter.source),
+            is_logical: true,
+        };
+        let may_read: bool = client.query(SlotCheck::MAY_READ_QUERY)?;
+        if client.query::<bool>(&slot_check.at_risk_query(may_read))? {
+            found.push(slot_check.finding(may_read).into());
+        }
         readiness
             .notes
             .push("not tried: creating a replication slot with test_decoding".into());

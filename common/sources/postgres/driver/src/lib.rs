@@ -17,7 +17,7 @@ mod test_hooks;
 mod wire;
 
 pub use holdfast_postgres_spec::KIND;
-pub use protect::PostgresArgs;
+pub use protect::{PostgresArgs, update_ignored_slots};
 pub use wire::wire_spec;
 
 /// The driver of the kind.

@@ -42,6 +42,7 @@ use holdfast_process::RunAs;
 use login::{Login, PROTECT_PRIMARY};
 use obsolete::RestoredFrom;
 use patroni::Patroni;
+pub use patroni::update_ignored_slots;
 use role::{Role, Roles};
 use std::{os::unix::fs::MetadataExt as _, path::PathBuf};
 

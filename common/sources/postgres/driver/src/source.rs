@@ -15,6 +15,7 @@ mod local;
 mod login;
 pub mod max_replay;
 pub(crate) mod node;
+pub mod patroni;
 mod probe;
 pub mod remote;
 pub mod rows;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::KIND;
 use holdfast_core::{ErrorKind, Name, Result};
-use holdfast_driver_postgres::source::max_replay;
+use holdfast_driver_postgres::{source::max_replay, update_ignored_slots};
 use holdfast_dump::{Content, Settings};
 use holdfast_engine::{
     blocking::blocking,
@@ -69,9 +69,6 @@ pub(super) async fn plan<'a>(
     )
     .join(" and ");
     let mut plan = Plan::new(format!("Protect PostgreSQL at {servers}, with {method}:"));
-    if addresses.len() > 1 {
-        plan.note("If Patroni manages these servers, list each slot of this plan in `ignore_slots` with `patronictl edit-config`, as {name: SLOT}. Patroni otherwise drops it during any interruption.");
-    }
     let coverage = Coverage::new(&wanted, &choice, &remote);
     explain(host, &mut plan, &record, &wanted, &choice);
     for note in coverage.check(host).await? {
@@ -122,6 +119,11 @@ pub(super) async fn plan<'a>(
             );
         }
     }
+    let slots_of = |sources: &[Source]| {
+        let slot = |source: &Source| undo::slot_name(&source.scope, &host.registrar.source(&source.name));
+        Vec::from_iter(sources.iter().filter_map(slot))
+    };
+    update_ignored_slots(&mut plan, &addresses, slots_of(&wanted), slots_of(&excluded)).await?;
     host.reconfigure(&mut plan, &record, obsolete, settings)?;
     // Nothing replaces the stream of an excluded database, so its release does not depend on the other sources.
     if !excluded.is_empty() {
@@ -156,6 +158,7 @@ pub(super) async fn plan<'a>(
     // A source is replaced only after the first backups of the others.
     if !replaced.is_empty() {
         retire(host, &mut plan, &record.name, &replaced, &login).await?;
+        update_ignored_slots(&mut plan, &addresses, Vec::new(), slots_of(&replaced)).await?;
         now.sources = wanted;
         now.store_in(&mut record)?;
         host.save(&mut plan, &record, None)?;

@@ -6,7 +6,10 @@ use super::{
 };
 use crate::source::{self, DumpHost};
 use holdfast_core::{ErrorKind, Result, SourceRef, fault};
-use holdfast_driver_postgres::source::hosts::{Hosts, Records};
+use holdfast_driver_postgres::{
+    source::hosts::{Hosts, Records},
+    update_ignored_slots,
+};
 use holdfast_engine::setup::protect::{host::LocalHost, plan::Plan, record::Record, refusal, withdrawal};
 use holdfast_net::retry::Backoff;
 use std::{path::Path, time::Duration};
@@ -32,11 +35,13 @@ pub(super) async fn plan<'a>(
         password_file.display(),
         host.file(&record.name, "record").display()
     );
+    let mut slots = Vec::new();
     for own in &saved.sources {
         let source = SourceRef {
             agent: agent.clone(),
             source: own.name.clone(),
         };
+        slots.extend(slot_name(&own.scope, &source));
         if let Some(found) = Records::new(Some(&host.config.state_dir), &source).abandoned_slots() {
             plan.note(format!("The {}: {}; {}", found.what, found.why, found.fix));
         }
@@ -47,6 +52,7 @@ pub(super) async fn plan<'a>(
             plan.note(format!("No password is saved, so the server is not contacted. If you have deleted that file, add --password-file, or run: SELECT pg_drop_replication_slot('{slot}');"));
         }
     }
+    update_ignored_slots(&mut plan, &saved.remote.addresses()?, Vec::new(), slots).await?;
     host.remove(&mut plan, &record.name, &["password", "record"]);
     Ok(plan)
 }

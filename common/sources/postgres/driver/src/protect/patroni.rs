@@ -6,16 +6,20 @@
 mod ctl;
 
 use super::{admin::Admin, role::admits};
-use crate::detect::{PATRONI_FILE, PostgresServer};
+use crate::{
+    detect::{self, PATRONI_FILE, PostgresServer},
+    source::patroni::marker,
+};
 use ctl::Ctl;
 use holdfast_core::{Result, fault};
 use holdfast_engine::{
     detect::small_text,
-    setup::protect::{conflict, plan::Plan, record::MARKER_PREFIX},
+    setup::protect::{conflict, host::real_path, plan::Plan, record::MARKER_PREFIX},
 };
 use holdfast_net::retry::Backoff;
 use serde_json::{Value, json};
 use std::{
+    net::{SocketAddr, ToSocketAddrs as _, UdpSocket},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -24,6 +28,7 @@ use std::{
 const HEADER: &str = "overwritten by Patroni";
 const SLOTS: &str = "/ignore_slots";
 const RULES: &str = "/postgresql/pg_hba";
+const PARAMETERS: &str = "/postgresql/parameters";
 const LIMIT: &str = "/postgresql/parameters/max_slot_wal_keep_size";
 /// How long Patroni may take to apply a change. It checks for one every `loop_wait` seconds, by default 10.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,12 +51,60 @@ pub(super) struct Patroni {
 pub(super) struct Edit {
     /// The slot that Patroni must not drop.
     pub slot: Option<String>,
+    /// The slots of remote sources that Patroni must not drop. Each gets its marker too.
+    pub remote_slots: Vec<String>,
     /// The lines for the top of `pg_hba`.
     pub rules: Vec<String>,
     /// The value of `max_slot_wal_keep_size`.
     pub limit: Option<String>,
     /// The roles whose slots and lines are no longer needed.
     pub obsolete: Vec<String>,
+}
+
+/// Adds the step that lists `kept` in Patroni's `ignore_slots` and removes `obsolete`, if one of the hosts and ports is a
+/// server that Patroni manages on this host. Otherwise, the check of each source asks for the change.
+pub async fn update_ignored_slots(
+    plan: &mut Plan<'_>,
+    addresses: &[(String, u16)],
+    kept: Vec<String>,
+    obsolete: Vec<String>,
+) -> Result<()> {
+    if kept.is_empty() && obsolete.is_empty() {
+        return Ok(());
+    }
+    for server in detect::postgres().found {
+        if addresses.iter().any(|(host, port)| is_at(&server, host, *port))
+            && let Some(ctl) = Ctl::of(&server)
+            && let Ok(config) = ctl.show_config().await
+        {
+            let patroni = Patroni {
+                ctl: Ok(ctl),
+                cache: server.data_dir.join(PATRONI_FILE),
+                config,
+                edit: Edit {
+                    remote_slots: kept,
+                    obsolete,
+                    ..Edit::default()
+                },
+            };
+            return patroni.apply(plan);
+        }
+    }
+    Ok(())
+}
+
+/// Whether a server listens at a host and port.
+fn is_at(server: &PostgresServer, host: &str, port: u16) -> bool {
+    let is_wildcard = server.addresses.iter().any(|own| own.ip().is_unspecified());
+    // A socket can be bound only to an address of this host.
+    let is_own = |address: SocketAddr| {
+        server.addresses.contains(&address) || (is_wildcard && UdpSocket::bind((address.ip(), 0)).is_ok())
+    };
+    port == server.port
+        && (server.socket_dir.as_deref().map(real_path) == Some(real_path(Path::new(host)))
+            || (host, port)
+                .to_socket_addrs()
+                .is_ok_and(|mut found| found.any(is_own)))
 }
 
 impl Patroni {
@@ -158,7 +211,24 @@ impl Edit {
     /// The settings that differ from `config` after the edit.
     fn patch(&self, config: &Value) -> Value {
         let (mut slots, mut rules) = (list(config, SLOTS), list(config, RULES));
+        let mut patch = json!({});
+        let has_marker = |slot: &str| {
+            config
+                .pointer(&format!("{PARAMETERS}/{}", marker(slot)))
+                .is_some()
+        };
+        for name in &self.remote_slots {
+            if slots.iter().all(|slot| slot["name"] != **name) {
+                slots.push(json!({"name": name}));
+            }
+            if !has_marker(name) {
+                patch["postgresql"]["parameters"][marker(name)] = json!("on");
+            }
+        }
         for role in &self.obsolete {
+            if has_marker(role) {
+                patch["postgresql"]["parameters"][marker(role)] = Value::Null;
+            }
             slots.retain(|slot| slot["name"] != **role);
             rules.retain(|rule| !rule.as_str().is_some_and(|line| admits(line, role)));
         }
@@ -171,7 +241,6 @@ impl Edit {
         }
         rules.retain(|rule| self.rules.iter().all(|new| rule != new));
         rules.splice(..0, self.rules.iter().map(|rule| json!(rule)));
-        let mut patch = json!({});
         if slots != list(config, SLOTS) {
             patch["ignore_slots"] = slots.into();
         }
@@ -192,11 +261,11 @@ impl Edit {
 /// Lists the items that a patch adds and removes. The others are omitted, because they can contain passwords.
 fn describe(config: &Value, patch: &Value) -> String {
     let key = |pointer: &str| pointer[1..].replace('/', ".");
-    let mut lines = Vec::from_iter(
-        patch
-            .pointer(LIMIT)
-            .map(|limit| format!("set {} to {limit}", key(LIMIT))),
-    );
+    let parameters = patch.pointer(PARAMETERS).and_then(Value::as_object);
+    let mut lines = Vec::from_iter(parameters.into_iter().flatten().map(|(name, value)| match value {
+        Value::Null => format!("remove {}.{name}", key(PARAMETERS)),
+        _ => format!("set {}.{name} to {value}", key(PARAMETERS)),
+    }));
     for pointer in [SLOTS, RULES]
         .into_iter()
         .filter(|pointer| patch.pointer(pointer).is_some())

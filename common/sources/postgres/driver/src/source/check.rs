@@ -5,6 +5,7 @@ mod findings;
 use super::{
     Finding,
     backup::{BackupContext, check_isolated, standby},
+    patroni::SlotCheck,
     rows,
     server::{BackupBlocker, Server, ServerOverview, Tablespace},
     session::{Session, column},
@@ -100,6 +101,13 @@ pub(super) async fn check(backup_request: &BackupContext, request: CheckRequest<
             )
             .await?,
         );
+        if *files == ServerFiles::Inaccessible && !request.streaming.is_empty() {
+            let slot_check = SlotCheck {
+                slot: stream::slot_name(request.full_name),
+                is_logical: false,
+            };
+            all_findings.extend(slot_check.run(&session).await?);
+        }
         all_findings.extend(rows::check(backup_request).await);
     }
     Ok(all_findings)
