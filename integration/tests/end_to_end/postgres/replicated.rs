@@ -4,6 +4,7 @@ mod failovers;
 mod hosts;
 mod ledger;
 mod patroni;
+mod patroni_url;
 mod promotions;
 mod remote_slots;
 mod runbook;

@@ -66,6 +66,8 @@ pub struct ClusterConfig {
     /// Whether unlogged tables may be restored empty. Otherwise, they are a gap of each backup.
     #[serde(default)]
     pub omit_unlogged: bool,
+    /// The REST API of the Patroni that manages this server, such as `http://127.0.0.1:8008`.
+    pub patroni_url: Option<String>,
     /// Trusted CA certificates in PEM format. Defaults to the system's.
     pub tls_ca_file: Option<PathBuf>,
     /// The client certificate in PEM format.
@@ -150,6 +152,10 @@ impl ClusterConfig {
     fn check(&self) -> Result<(), String> {
         self.settings()?;
         self.check_spool()?;
+        let is_http = |url: reqwest::Url| matches!(url.scheme(), "http" | "https");
+        if (self.patroni_url.as_deref()).is_some_and(|url| !reqwest::Url::parse(url).is_ok_and(is_http)) {
+            return Err("patroni_url is not an HTTP or HTTPS URL".into());
+        }
         self.check_paths()
     }
 

@@ -180,6 +180,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
         patroni.as_mut(),
     )
     .await?;
+    let patroni_url = patroni.as_ref().and_then(|patroni| patroni.url.clone());
     if let Some(mut patroni) = patroni {
         (patroni.edit.slot, patroni.edit.obsolete) = (Some(role.name.clone()), names.collect());
         configure_patroni(&mut plan, &admin, patroni, &record, limit.take()).await?;
@@ -197,6 +198,11 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
             ("source", &source.to_string()),
         ],
     ));
+    if let Some(url) = patroni_url
+        && let Some(own) = settings[KIND][record.name.as_str()].as_table_mut()
+    {
+        own.insert("patroni_url".into(), url.into());
+    }
     if record.omits_unlogged
         && let Some(own) = settings[KIND][record.name.as_str()].as_table_mut()
     {
@@ -212,7 +218,9 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
         wal_keep::set(&mut plan, &admin, mib);
     }
     former_dirs.retain(|dir| *dir != server.data_dir);
-    host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;
+    let mut outdated = path_list("allow", &former_dirs)?;
+    outdated.extend(section(&record, &[("patroni_url", "")]));
+    host.reconfigure(&mut plan, &record, outdated, settings)?;
     let data = SourceData {
         kind: KIND,
         is_continuous: cluster.wants_stream(),

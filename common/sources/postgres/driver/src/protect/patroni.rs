@@ -43,6 +43,8 @@ pub(super) struct Patroni {
     ctl: std::result::Result<Ctl, String>,
     cache: PathBuf,
     config: Value,
+    /// The URL of this node's REST API, if it is known.
+    pub url: Option<String>,
     pub edit: Edit,
 }
 
@@ -81,6 +83,7 @@ pub async fn update_ignored_slots(
                 ctl: Ok(ctl),
                 cache: server.data_dir.join(PATRONI_FILE),
                 config,
+                url: None,
                 edit: Edit {
                     remote_slots: kept,
                     obsolete,
@@ -110,7 +113,9 @@ fn is_at(server: &PostgresServer, host: &str, port: u16) -> bool {
 impl Patroni {
     pub async fn detect(admin: &Admin, server: &PostgresServer) -> Result<Option<Self>> {
         let cache = server.data_dir.join(PATRONI_FILE);
-        let (ctl, config) = match Ctl::of(server) {
+        let ctl = Ctl::of(server);
+        let url = ctl.as_ref().and_then(Ctl::api_url);
+        let (ctl, config) = match ctl {
             Some(ctl) => match ctl.show_config().await {
                 Ok(config) => {
                     // `protect` may just have changed the configuration on another node. A timeout is no error,
@@ -130,6 +135,7 @@ impl Patroni {
             ctl,
             cache,
             config,
+            url,
             edit,
         }))
     }
@@ -182,6 +188,7 @@ impl Patroni {
             cache,
             config,
             edit,
+            ..
         } = self;
         let changes = describe(&config, &edit.patch(&config));
         if changes.is_empty() {

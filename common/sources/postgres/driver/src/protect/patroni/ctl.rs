@@ -54,6 +54,35 @@ impl Ctl {
         Some(real_path(&self.working_dir.join(dir)))
     }
 
+    /// The URL at which this host reaches the REST API.
+    pub fn api_url(&self) -> Option<String> {
+        let setting = |name: &str| {
+            let variable = format!("PATRONI_RESTAPI_{}", name.to_uppercase());
+            let in_file = || {
+                Some(
+                    self.local_setting(&format!("/restapi/{name}"))?
+                        .as_str()?
+                        .to_owned(),
+                )
+            };
+            self.environment.get(&variable).cloned().or_else(in_file)
+        };
+        let listen = setting("listen")?;
+        let (host, port) = listen.rsplit_once(':')?;
+        let host = match host.trim_matches(['[', ']']) {
+            "" | "*" | "0.0.0.0" => "127.0.0.1".to_owned(),
+            "::" => "[::1]".to_owned(),
+            address if address.contains(':') => format!("[{address}]"),
+            name => name.to_owned(),
+        };
+        let scheme = if setting("certfile").is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        Some(format!("{scheme}://{host}:{port}")).filter(|url| reqwest::Url::parse(url).is_ok())
+    }
+
     /// A value of the local configuration, which takes precedence over the cluster's.
     pub fn local_setting(&self, pointer: &str) -> Option<Value> {
         let texts = match &self.config {
