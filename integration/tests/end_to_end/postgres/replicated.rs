@@ -4,5 +4,8 @@ mod failovers;
 mod hosts;
 mod ledger;
 mod patroni;
+mod patroni_url;
+mod promotions;
+mod remote_slots;
 mod runbook;
 mod setup;

@@ -5,6 +5,7 @@ mod findings;
 use super::{
     Finding,
     backup::{BackupContext, check_isolated, standby},
+    patroni::SlotCheck,
     rows,
     server::{BackupBlocker, Server, ServerOverview, Tablespace},
     session::{Session, column},
@@ -28,7 +29,9 @@ use std::{
 const SETTINGS_QUERY: &str = "SELECT current_setting('archive_mode'), current_setting('archive_command'), \
     current_setting('data_checksums'), current_setting('full_page_writes'), current_setting('fsync'), \
     current_setting('max_replication_slots')::int8, (SELECT count(*) FROM pg_replication_slots), \
-    extract(epoch FROM current_setting('archive_timeout')::interval)::int8, current_setting('recovery_target_timeline') = 'latest'";
+    extract(epoch FROM current_setting('archive_timeout')::interval)::int8, \
+    (SELECT setting = 'latest' OR (pending_restart AND NOT pg_is_in_recovery()) FROM pg_settings \
+    WHERE name = 'recovery_target_timeline')";
 /// `archive_library` exists only in version 15 and later.
 const ARCHIVE_LIBRARY_QUERY: &str = "SELECT current_setting('archive_library', true)";
 /// The setting that holds a recovery target, or null. A setting that was reset keeps its value until the next restart.
@@ -98,6 +101,13 @@ pub(super) async fn check(backup_request: &BackupContext, request: CheckRequest<
             )
             .await?,
         );
+        if *files == ServerFiles::Inaccessible && !request.streaming.is_empty() {
+            let slot_check = SlotCheck {
+                slot: stream::slot_name(request.full_name),
+                is_logical: false,
+            };
+            all_findings.extend(slot_check.run(&session).await?);
+        }
         all_findings.extend(rows::check(backup_request).await);
     }
     Ok(all_findings)
