@@ -65,6 +65,8 @@ pub enum EventKind {
     FlushAll,
     /// One Redis database was flushed.
     FlushDatabase,
+    /// A server returned with older data or with none.
+    Rollback,
     /// Many files were deleted.
     DeleteFiles,
     /// A column was dropped.
@@ -92,6 +94,7 @@ impl EventKind {
             Self::Update => "mass-update",
             Self::FlushAll => "flushall",
             Self::FlushDatabase => "flushdb",
+            Self::Rollback => "rollback",
             Self::DeleteFiles => "delete-files",
             Self::DropColumn => "drop-column",
             Self::ChangeType => "change-type",

@@ -203,21 +203,24 @@ impl StreamReader {
     /// The last cursor of a stream. Writers repeat the cursor in every entry, so at most one entry is read.
     pub async fn cursor_of(&self, stream: StreamId) -> Result<Option<Vec<u8>>> {
         let this = self.clone();
-        let find = move |opener: &mut BlobOpener| {
-            let of_stream = this.parts.iter().filter(|part| part.range.stream == stream);
-            let mut parts: Vec<&Part> = of_stream.collect();
-            parts.sort_by_key(|part| (part.range.end, part.range.last_time));
-            let mut codec = this.codec()?;
-            for part in parts.into_iter().rev() {
-                let batch = this.decode(opener, &mut codec, part)?;
-                // A frame may lack the cursor, but a range entry repeats it, so the search ends at the first entry.
-                if batch.cursor().is_some() || part.frame.is_none() {
-                    return Ok(batch.cursor().map(<[u8]>::to_vec));
-                }
-            }
-            Ok(None)
-        };
+        let find = move |opener: &mut BlobOpener| this.cursor_blocking(opener, stream);
         self.journal.reader().blocking(find).await
+    }
+
+    /// As [`Self::cursor_of`], on a thread that may block.
+    pub fn cursor_blocking(&self, opener: &mut BlobOpener, stream: StreamId) -> Result<Option<Vec<u8>>> {
+        let of_stream = self.parts.iter().filter(|part| part.range.stream == stream);
+        let mut parts: Vec<&Part> = of_stream.collect();
+        parts.sort_by_key(|part| (part.range.end, part.range.last_time));
+        let mut codec = self.codec()?;
+        for part in parts.into_iter().rev() {
+            let batch = self.decode(opener, &mut codec, part)?;
+            // A frame may lack the cursor, but a range entry repeats it, so the search ends at the first entry.
+            if batch.cursor().is_some() || part.frame.is_none() {
+                return Ok(batch.cursor().map(<[u8]>::to_vec));
+            }
+        }
+        Ok(None)
     }
 
     /// Authenticates the tail and, with `read_data`, decodes every range entry. Returns a bounded list of problems.

@@ -4,8 +4,8 @@
 //! A failover changes the ID but not the offsets. The former primary may continue under the old ID, so equal offsets
 //! can refer to different commands.
 
-use crate::{RedisError, Result, ServerVersion, splitter::Splitter};
-use holdfast_core::{StreamId, UnixMillis};
+use crate::{Info, RedisError, Result, ServerVersion, splitter::Splitter};
+use holdfast_core::{StreamId, StreamPosition, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of earlier IDs that are kept. A snapshot is compared with the history shortly after it was taken.
@@ -14,6 +14,21 @@ const EARLIER_MAX: usize = 64;
 const STABLE_AFTER_MS: u64 = 600_000;
 /// The longest backoff is two to this power, in seconds.
 const BACKOFF_EXPONENT_MAX: u32 = 8;
+/// After this many milliseconds, a server that has any keys no longer counts as emptied.
+const EMPTIED_MAX_MS: u64 = 7 * 24 * 3_600_000;
+
+/// The return of a server with older data or with none. It ends a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    /// The end of that stream.
+    pub position: StreamPosition,
+    /// When the agent reached the server again.
+    pub noticed_at: UnixMillis,
+    /// The number of keys at the end of the stream.
+    pub keys_before: u64,
+    /// The number of keys with which the server returned.
+    pub keys_after: u64,
+}
 
 /// The replication ID history of a Redis stream, stored as the stream's cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +46,18 @@ pub struct History {
     earlier: Vec<(String, u64)>,
     /// The number of short-lived streams directly before this one.
     restarts: u32,
+    /// The server's last known number of keys.
+    #[serde(default)]
+    keys: u64,
+    /// No write follows this offset. A stream also has pings and messages, whose loss does not matter.
+    #[serde(default)]
+    written_until: u64,
+    /// The rollback that ended the previous stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<Rollback>,
+    /// A rollback before this stream that removed most keys, unless the server has regained them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emptied: Option<Rollback>,
 }
 
 impl History {
@@ -45,7 +72,70 @@ impl History {
             start: offset,
             earlier: Vec::new(),
             restarts: recent.map_or(0, |previous| previous.restarts.saturating_add(1)),
+            keys: 0,
+            written_until: offset,
+            rollback: None,
+            emptied: previous.and_then(|previous| previous.emptied),
         }
+    }
+
+    /// Records that the stream has a write that ends at or before `offset`.
+    pub fn record_write(&mut self, offset: u64) {
+        self.written_until = offset;
+        // It may have created the first key.
+        self.keys = self.keys.max(1);
+    }
+
+    /// Records the server's current number of keys.
+    pub fn record_keys(&mut self, keys: u64, now: UnixMillis) {
+        self.keys = keys;
+        self.emptied = self.emptied.filter(|rollback| {
+            let is_recent = now.saturating_sub(rollback.noticed_at) < EMPTIED_MAX_MS;
+            lacks_most(keys, rollback.keys_before) && (is_recent || keys == 0)
+        });
+    }
+
+    /// Returns the rollback if `primary` lacks writes of this stream, whose last record is at `end` and `ended_at`.
+    pub fn find_rollback(
+        &self,
+        primary: &Info,
+        end: u64,
+        ended_at: UnixMillis,
+        now: UnixMillis,
+    ) -> Option<Rollback> {
+        let offset = primary.number("master_repl_offset");
+        let forked_at = primary.number("second_repl_offset").saturating_sub(1);
+        let shared = (self.shared_until(primary.text("master_replid"), offset))
+            .or(self.shared_until(primary.text("master_replid2"), forked_at));
+        let has_lost_writes = match shared {
+            Some(shared) => shared < self.written_until,
+            None if lacks_most(primary.keys(), self.keys) => true,
+            // A server that loads an append-only file forgets its ID and offset, but not its data.
+            None if primary.number("aof_enabled") != 0 || self.keys == 0 => false,
+            // Two failovers or an expired backlog also leave an unknown ID, but only a restart lowers the offset.
+            None => {
+                let has_restarted =
+                    primary.number("uptime_in_seconds") <= now.saturating_sub(ended_at).div_ceil(1000);
+                offset < end || (has_restarted && primary.number("rdb_last_load_keys_loaded") == 0)
+            }
+        };
+        has_lost_writes.then(|| Rollback {
+            position: StreamPosition {
+                stream: self.stream,
+                offset: end,
+            },
+            noticed_at: now,
+            keys_before: self.keys,
+            keys_after: primary.keys(),
+        })
+    }
+
+    /// The offset up to which a server that has reached `offset` under `id` shares this history; `None` for an unknown ID.
+    fn shared_until(&self, id: &str, offset: u64) -> Option<u64> {
+        let earlier = self.earlier.iter().find(|(earlier, _)| earlier == id);
+        (self.id == id)
+            .then_some(offset)
+            .or(earlier.map(|(_, end)| offset.min(*end)))
     }
 
     /// Returns the milliseconds until another stream may replace this one. Every new stream causes a backup, so the
@@ -115,9 +205,60 @@ impl History {
     }
 }
 
+/// Whether fewer than half of the keys remain.
+fn lacks_most(keys: u64, keys_before: u64) -> bool {
+    keys < keys_before.div_ceil(2)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_server_that_lacks_writes_was_rolled_back() {
+        let mut history = History::begin(None, 0, "old", 100);
+        history.continue_as("new", 200);
+        history.record_write(300);
+        history.record_keys(10, 0);
+        // The stream ends at the offset 400. The first value of a field is replaced by that of the case.
+        let unrelated = "master_replid:other master_repl_offset:900 db0:keys=10 uptime_in_seconds:999";
+        for (case, expected) in [
+            ("master_replid:new db0:keys=0", false),
+            ("master_replid2:new second_repl_offset:301", false),
+            ("master_replid2:new second_repl_offset:300", true),
+            ("master_replid2:old second_repl_offset:500", true),
+            ("", false),
+            ("db0:keys=4", true),
+            ("master_repl_offset:0", true),
+            ("master_repl_offset:0 aof_enabled:1", false),
+            ("master_repl_offset:0 aof_enabled:1 db0:keys=0", true),
+            ("uptime_in_seconds:5", true),
+            ("uptime_in_seconds:5 rdb_last_load_keys_loaded:10", false),
+        ] {
+            let info = Info::parse(&format!("{unrelated} {case}").replace(' ', "\n"));
+            let rollback = history.find_rollback(&info, 400, 0, 10_000);
+            assert_eq!(rollback.is_some(), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_server_counts_as_emptied_until_it_has_regained_half_of_its_keys() {
+        let mut first = History::begin(None, 0, "first", 0);
+        first.record_keys(10, 0);
+        let mut second = History::begin(Some(&first), 0, "second", 0);
+        second.emptied = first.find_rollback(&Info::parse(""), 0, 0, 0);
+        for (keys, now, expected) in [
+            (4, 0, true),
+            (5, 0, false),
+            (4, EMPTIED_MAX_MS, false),
+            (0, EMPTIED_MAX_MS, true),
+        ] {
+            let mut third = History::begin(Some(&second), now, "third", 0);
+            third.record_keys(keys, now);
+            let stored = History::decode(&third.encode_with(&Splitter::default())).unwrap();
+            assert_eq!(stored.emptied.is_some(), expected, "{keys} {now}");
+        }
+    }
 
     #[test]
     fn a_diverged_former_primary_is_not_on_the_history() {

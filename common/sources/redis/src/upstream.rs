@@ -206,7 +206,7 @@ impl PolledServer {
             None => client.connect(&self.address)?,
         };
         connection.set_timeout(INFO_TIMEOUT);
-        let reply: Vec<u8> = connection.query(cmd("INFO").arg("server").arg("replication"))?;
+        let reply: Vec<u8> = connection.query(cmd("INFO").arg(&["server", "replication", "keyspace"]))?;
         self.connection = Some(connection);
         Ok(Info::parse(&String::from_utf8_lossy(&reply)))
     }

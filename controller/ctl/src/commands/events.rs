@@ -456,7 +456,7 @@ fn size(damage: &Damage) -> String {
         | EventKind::UpdateFew
         | EventKind::Insert
         | EventKind::SchemaChange => ("row", ""),
-        EventKind::FlushAll | EventKind::FlushDatabase => ("key", "~"),
+        EventKind::FlushAll | EventKind::FlushDatabase | EventKind::Rollback => ("key", "~"),
         EventKind::DeleteFiles => ("file", ""),
     };
     let parts = [

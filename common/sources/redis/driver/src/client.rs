@@ -2,7 +2,7 @@
 
 use crate::{
     Driver,
-    events::{flush_time, scan_stream},
+    events::{event_time, scan_stream},
     restore::{KeySelection, Options, RedisRestorer, installed_programs, position_of},
 };
 use async_trait::async_trait;
@@ -139,7 +139,7 @@ impl StreamEvents for Driver {
         streams: &StreamReader,
         position: StreamPosition,
     ) -> Result<Option<UnixMillis>, RestoreError> {
-        flush_time(streams, position).await
+        event_time(streams, position).await
     }
 }
 

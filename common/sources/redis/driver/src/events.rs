@@ -1,9 +1,10 @@
-//! Finds flushes in the stored replication stream of a Redis source.
+//! Finds flushes and rollbacks in the stored replication stream of a Redis source.
 
 use holdfast_core::{StreamPosition, StreamRange, UnixMillis};
 use holdfast_job::event::EventId;
 use holdfast_redis::{
     flushes::{Flush, FlushScan},
+    history::{History, Rollback},
     manifest::{self, Manifest},
 };
 use holdfast_restore::{
@@ -38,7 +39,9 @@ pub async fn scan_stream(
 ) -> Result<Findings> {
     let (reader, streams) = (streams.journal().reader().clone(), streams.clone());
     let scan = move |opener: &mut BlobOpener| {
-        findings.scope = Some("only FLUSHALL and FLUSHDB are searched, not DEL, UNLINK, SWAPDB or expiry");
+        findings.scope = Some(
+            "among the commands, only FLUSHALL and FLUSHDB are searched, not DEL, UNLINK, SWAPDB or expiry",
+        );
         let (earlier, within) = findings.query.split(&snapshots);
         let mut bases = Vec::new();
         for snapshot in earlier.iter().rev() {
@@ -75,13 +78,80 @@ pub async fn scan_stream(
         if let Some((from, reason)) = gap {
             findings.omit_period(from, None, &reason);
         }
+        add_rollbacks(opener, &streams, &bases, &mut findings)?;
         Ok(findings)
     };
     reader.blocking(scan).await
 }
 
-/// The arrival time of the flush that begins at this position; `None` if no flush begins there.
-pub async fn flush_time(streams: &StreamReader, position: StreamPosition) -> Result<Option<UnixMillis>> {
+/// Adds the rollbacks. Each is recorded in the history of the stream that began after it.
+fn add_rollbacks(
+    opener: &mut BlobOpener,
+    streams: &StreamReader,
+    bases: &[Base],
+    findings: &mut Findings,
+) -> Result<()> {
+    let mut ids = streams.ids();
+    // A stream's ID is never before the time at which it began.
+    ids.retain(|stream| stream.0 >= findings.query.since);
+    for stream in ids {
+        let cursor = match streams.cursor_blocking(opener, stream) {
+            Ok(cursor) => cursor,
+            Err(error) => {
+                findings.omit(format!("a possible rollback: {}", as_omission(error)?));
+                continue;
+            }
+        };
+        let Some(rollback) = rollback_in(cursor) else {
+            continue;
+        };
+        let position = rollback.position;
+        let damage = Damage {
+            kind: EventKind::Rollback,
+            name: "server".into(),
+            count: Some(rollback.keys_before.saturating_sub(rollback.keys_after)).filter(|keys| *keys > 0),
+            bytes: None,
+        };
+        let id = EventId::Redis(position);
+        let detail = format!("replication offset {}", position.offset);
+        findings.add(Event::new(id, rollback.noticed_at, vec![damage], detail));
+        if !bases
+            .iter()
+            .any(|base| Some(base.span) == streams.span_at(position))
+        {
+            let next = EventId::Redis(StreamPosition { stream, offset: 0 });
+            findings.mark_unrecoverable(id..next, "its stream continues from no snapshot".into());
+        }
+    }
+    Ok(())
+}
+
+/// The rollback after which the stream with this cursor began.
+fn rollback_in(cursor: Option<Vec<u8>>) -> Option<Rollback> {
+    History::decode(&cursor?).ok()?.rollback
+}
+
+/// The rollback that ended a stream at this position.
+pub(crate) async fn rollback_at(
+    streams: &StreamReader,
+    position: StreamPosition,
+) -> Result<Option<Rollback>> {
+    let is_end = streams
+        .span_at(position)
+        .is_some_and(|span| span.end == position.offset);
+    let next = streams.ids().into_iter().find(|stream| *stream > position.stream);
+    let Some(next) = next.filter(|_| is_end) else {
+        return Ok(None);
+    };
+    let rollback = rollback_in(streams.cursor_of(next).await?);
+    Ok(rollback.filter(|rollback| rollback.position == position))
+}
+
+/// The time of the flush or rollback at this position; `None` if there is none.
+pub async fn event_time(streams: &StreamReader, position: StreamPosition) -> Result<Option<UnixMillis>> {
+    if let Some(rollback) = rollback_at(streams, position).await? {
+        return Ok(Some(rollback.noticed_at));
+    }
     let Some(span) = streams.span_at(position) else {
         return Ok(None);
     };

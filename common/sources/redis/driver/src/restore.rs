@@ -82,6 +82,9 @@ pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, needs_s
 impl RedisRestorer {
     fn run(&self, job: &mut RestoreJob<'_>, dry_run: bool) -> Result<Report> {
         let backup = self.read(job)?;
+        if let Some(increment) = &backup.increment {
+            increment.check_rollback(job)?;
+        }
         let mut report = self.restore(job, &backup, dry_run)?;
         if let Some(increment) = &backup.increment {
             increment.describe(&mut report, dry_run);

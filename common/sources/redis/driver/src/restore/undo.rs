@@ -3,6 +3,8 @@
 //!
 //! The replication stream after the flush shows which keys were restored or deleted since. They are not copied, so that
 //! repeating an undo does not bring back a queue that has been processed.
+//!
+//! A rollback is undone like a flush of all databases at the end of its stream.
 
 use super::{
     ReplayOptions,
@@ -10,6 +12,7 @@ use super::{
     keys::{KeySelection, PIPELINE_LEN, Target, select_program},
     program::order_for_replay,
 };
+use crate::events::rollback_at;
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis, count_of, exact_time};
 use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
 use holdfast_redis::{
@@ -105,6 +108,7 @@ pub async fn run(base: &Snapshot, dir: PathBuf, options: RestoreOptions, request
         let cursor = streams.cursor_of(stream).await.ok().flatten().unwrap_or_default();
         replication_ids.extend(History::decode(&cursor).ok().map(|history| history.id));
     }
+    let is_rollback = rollback_at(streams, request.flush).await?.is_some();
     let snapshot = base.clone();
     let work = move |opener: &mut BlobOpener| {
         let job = &mut RestoreJob {
@@ -121,6 +125,7 @@ pub async fn run(base: &Snapshot, dir: PathBuf, options: RestoreOptions, request
             start: (position.in_journal().ok_or_else(no_flush)?, position.database),
             request: &request,
             replication_ids,
+            is_rollback,
             commit: !job.options.dry_run,
             items: BTreeMap::new(),
             newer: HashMap::new(),
@@ -175,7 +180,7 @@ fn integer_in(payload: &[u8]) -> Option<i32> {
 }
 
 fn no_flush() -> RestoreError {
-    RedisError::not_found("the stored replication stream has no such flush").into()
+    RedisError::not_found("the stored replication stream has no such event").into()
 }
 
 struct Undo<'u> {
@@ -185,6 +190,7 @@ struct Undo<'u> {
     start: (StreamPosition, u32),
     /// The IDs that the source's server has had since the base.
     replication_ids: Vec<String>,
+    is_rollback: bool,
     commit: bool,
     items: BTreeMap<u32, Item>,
     /// The hashes of the values that later flushes of the incident removed, by database and key.
@@ -283,10 +289,13 @@ impl Undo<'_> {
             holdfast_core::unix_millis(holdfast_core::now()).saturating_sub(end) > STREAM_LAG_MAX_MS;
         if has_stopped || !is_complete {
             self.undone.outcome.notes.push(format!(
-                "the stored replication stream after the flush is incomplete, and ends at {}; keys that were deleted in \
+                "the stored replication stream after the event is incomplete, and ends at {}; keys that were deleted in \
                  the missing parts are restored too",
                 exact_time(end)
             ));
+        }
+        if self.is_rollback {
+            return Ok((vec![request.flush], None));
         }
         Ok((flushes, first.ok_or_else(no_flush)?.1))
     }

@@ -28,7 +28,7 @@ use holdfast_engine::{
     sources::Follower,
 };
 use holdfast_redis::{
-    Address, Client, InstanceConfig, ReadFrom, RedisError, ServerVersion, Settings,
+    Address, Client, Info, InstanceConfig, ReadFrom, RedisError, ServerVersion, Settings,
     aof::CommandNames,
     guard::LinkGuard,
     history::History,
@@ -165,6 +165,8 @@ struct NewStream {
     offset: u64,
     /// Why the previous stream could not be continued; empty if there is none.
     reason: String,
+    /// The state of the primary or, without Sentinel, of the followed server.
+    primary: Option<Info>,
 }
 
 /// The end of the journal's stream.
@@ -262,7 +264,7 @@ impl FollowerRun<'_> {
         id: &str,
         version: ServerVersion,
         new_stream: Option<NewStream>,
-    ) -> Result<History> {
+    ) -> Result<()> {
         let history = match (self.history.take(), new_stream) {
             (Some(mut history), None) => {
                 history.continue_as(id, self.offset);
@@ -270,9 +272,27 @@ impl FollowerRun<'_> {
             }
             (previous, new_stream) => {
                 let now = self.writer.now();
-                let NewStream { offset, reason } = new_stream.unwrap_or_default();
+                let NewStream {
+                    offset,
+                    mut reason,
+                    primary,
+                } = new_stream.unwrap_or_default();
                 let mut history = History::begin(previous.as_ref(), now, id, offset);
                 history.server = Some(version);
+                if let Some(primary) = &primary {
+                    history.rollback = (previous.as_ref()).and_then(|previous| {
+                        previous.find_rollback(primary, self.offset, self.last_record_time, now)
+                    });
+                    history.emptied = history.emptied.or(history.rollback);
+                    history.record_keys(primary.keys(), now);
+                }
+                if history.rollback.is_some() {
+                    reason = format!(
+                        "the server was rolled back to older data or to none; to recover the lost writes, see \
+                         `holdfastctl events {}`",
+                        self.context.source
+                    );
+                }
                 self.splitter = Splitter::default();
                 self.confirmed_at = now;
                 self.has_unreplayable_command = false;
@@ -296,15 +316,15 @@ impl FollowerRun<'_> {
                 history
             }
         };
-        self.history = Some(history.clone());
         self.bases.mark_attached(&history);
-        Ok(history)
+        self.history = Some(history);
+        Ok(())
     }
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
         let updating = self.update_history(&attached.replication_id, attached.version, attached.new_stream);
-        let history = updating.await?;
+        updating.await?;
         // Commands that come from the backlog are stamped with their arrival time, which is later than their execution.
         // A restore recognises such a period only by a long interval between two heartbeats. If the interruption was
         // too short to cause one, withhold heartbeats until the interval is long enough.
@@ -358,7 +378,7 @@ impl FollowerRun<'_> {
                     {
                         return error.downcast::<RedisError>().cloned().ok_or(error);
                     }
-                    self.append(&history, &bytes).await?;
+                    self.append(&bytes).await?;
                     watch.progressed_at = Instant::now();
                 }
                 Some(Event::Sampled(sample, time, instant)) => {
@@ -367,6 +387,9 @@ impl FollowerRun<'_> {
                     }
                     self.report(&watch, &sample);
                     if let Ok(offset) = sample.current {
+                        if let Some(history) = &mut self.history {
+                            history.record_keys(sample.info.keys(), time);
+                        }
                         watch.add_pending(PendingSample {
                             offset,
                             time,
@@ -385,12 +408,12 @@ impl FollowerRun<'_> {
     }
 
     /// Appends received bytes to the journal, stamped with their arrival time.
-    async fn append(&mut self, history: &History, bytes: &[u8]) -> Result<()> {
-        let cursor = history.encode_with(&self.splitter);
+    async fn append(&mut self, bytes: &[u8]) -> Result<()> {
+        let cursor = (self.history.as_ref()).map(|history| history.encode_with(&self.splitter));
         self.last_record_time = self.last_record_time.max(self.writer.now() + CLOCK_MARGIN_MS);
         let end = self
             .writer
-            .append_at(self.last_record_time, bytes, Some(&cursor))
+            .append_at(self.last_record_time, bytes, cursor.as_deref())
             .await?;
         self.offset = end.offset;
         Ok(())
@@ -424,7 +447,12 @@ impl FollowerRun<'_> {
             };
             self.replayable_commands.merge(names);
         }
-        self.has_unconfirmed_writes |= splitter.complete().writes != self.splitter.complete().writes;
+        if splitter.complete().writes != self.splitter.complete().writes
+            && let Some(history) = &mut self.history
+        {
+            self.has_unconfirmed_writes = true;
+            history.record_write(self.offset + bytes.len() as u64);
+        }
         self.splitter = splitter;
         Ok(())
     }

@@ -28,8 +28,8 @@ pub(super) fn attach_blocking(
     };
     let address = upstream.connection.address().clone();
     let obstacle = end.and_then(|end| end.reason_not_to_continue(&upstream));
-    let (id, offset, is_new) = match (end, &obstacle) {
-        (Some(end), None) => (end.replication_id.clone(), end.offset, false),
+    let (id, offset, primary) = match (end, &obstacle) {
+        (Some(end), None) => (end.replication_id.clone(), end.offset, None),
         (Some(end), _) if upstream.lags_behind(&end.replication_id, end.offset) => {
             return Err(unavailable(format!(
                 "the replica {address} has not caught up with the journal"
@@ -47,6 +47,11 @@ pub(super) fn attach_blocking(
         }
         // Begin a new stream. The server needs a backlog for that.
         _ => {
+            // A replica forgets the earlier replication ID in a full synchronisation.
+            let primary = match &upstream.primary {
+                Some(primary) => client.connect(primary)?.info()?,
+                None => upstream.info.clone(),
+            };
             upstream.info = match upstream.info.number("repl_backlog_active") {
                 0 => link::create_backlog(&client, &mut upstream.connection)?,
                 _ => upstream.connection.info()?,
@@ -55,7 +60,7 @@ pub(super) fn attach_blocking(
             (
                 info.text("master_replid").to_owned(),
                 info.number("master_repl_offset"),
-                true,
+                Some(primary),
             )
         }
     };
@@ -89,8 +94,9 @@ pub(super) fn attach_blocking(
         primary: upstream.primary,
         version: info.version()?,
         server_offset: info.number("master_repl_offset"),
-        new_stream: is_new.then(|| NewStream {
+        new_stream: primary.map(|primary| NewStream {
             offset,
+            primary: Some(primary),
             reason: obstacle.unwrap_or_default(),
         }),
     })
