@@ -35,8 +35,8 @@ pub fn load_config(path: &Path) -> Result<Config> {
 /// Whether a restore of this snapshot may create setuid programs, devices and file capabilities.
 ///
 /// They grant nothing new if this host made the snapshot. The controllers accept a source's snapshots only from its
-/// agent, so the agent's name is normally enough; the signing key changes each time the agent joins. A PostgreSQL source
-/// also accepts snapshots from its members, so for such a source the signer must match too.
+/// agent, so the agent's name is normally enough; the signing key changes each time the agent joins. A database source
+/// can also accept snapshots from its members, so for such a source the signer must match too.
 pub(crate) fn restores_privileges(context: &JobContext, snapshot: &Snapshot) -> bool {
     let root = &snapshot.root().clear;
     let may_have_members = CLUSTERS
@@ -45,7 +45,10 @@ pub(crate) fn restores_privileges(context: &JobContext, snapshot: &Snapshot) -> 
         .any(|(name, cluster)| match &cluster.source {
             Some(source) => *source == root.source,
             None => *name == root.source.source,
-        });
+        })
+        || drivers()
+            .iter()
+            .any(|driver| driver.may_have_members(&context.config, &root.source));
     let is_own = root.source.agent == context.state.membership.name
         && (root.signer == context.state.signing.public() || !may_have_members);
     is_own || context.config.restore_foreign_privileges

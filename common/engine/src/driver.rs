@@ -34,6 +34,11 @@ pub trait AgentDriver: Sync {
     /// Validates the settings of a source.
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>>;
 
+    /// Whether other hosts may write snapshots of this agent's source, if it has this kind.
+    fn may_have_members(&self, _config: &Config, _source: &SourceRef) -> bool {
+        false
+    }
+
     /// Returns the restorer for a snapshot, or `None` if it is restored as plain files.
     fn restorer(&self, _request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
         Ok(None)

@@ -1,10 +1,12 @@
 //! The settings of a source kind, as documents and forms specify them.
 
-use holdfast_core::SourceRef;
+use holdfast_core::{Name, SourceRef};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
+/// The key of the setting that lists the members of a source.
+pub const MEMBERS: &str = "members";
 /// The accepted delays of `on_change`.
 const ON_CHANGE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
 
@@ -20,6 +22,11 @@ pub trait SourceSettings {
     /// snapshots, or empty.
     fn journal(&self) -> &'static str {
         ""
+    }
+
+    /// The other agents that may back the source up. A kind that has them lists [`MEMBERS`] among its settings.
+    fn members(&self) -> &[Name] {
+        &[]
     }
 
     /// The JSON of the settings for a backup that starts because a stream needs a base; `None` if they do not differ.

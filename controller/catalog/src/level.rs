@@ -9,6 +9,7 @@ use crate::{
     error::{Refusal, Result},
     model::{CLUSTER_LEVEL, JobWork},
     query::Queries,
+    registration::RegistrationChange,
 };
 use holdfast_core::{Code, ErrorKind};
 
@@ -29,7 +30,7 @@ pub const OLDEST_SERVED: u8 = 16;
 /// Adds the record of lost chunks, and the merge of another catalog.
 pub const LOSSES: u8 = 17;
 /// Adds the jobs of undos and the codes of findings, and audits the outcomes of jobs and the changed values of settings.
-/// A withdrawn source stays withdrawn when it is paused.
+/// A withdrawn source stays withdrawn when it is paused. Sources of other kinds than PostgreSQL gain members.
 pub const OUTCOMES: u8 = 18;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
@@ -64,6 +65,11 @@ pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Ref
             ..
         }
         | Command::Audit(AuditChange::LocalOutcome { .. }) => OUTCOMES,
+        Command::Registration(RegistrationChange::Member(change))
+            if (view.source(&change.source)?).is_some_and(|source| source.spec.is_some()) =>
+        {
+            OUTCOMES
+        }
         _ => return Ok(None),
     };
     let level = in_force(view)?;

@@ -90,7 +90,12 @@ impl SourceDocument {
             settings => SourceSpec::Other(v1::SourceSpec {
                 kind: settings.kind().into(),
                 settings: serde_json::to_string(settings).map_err(invalid)?,
-                members: Vec::new(),
+                members: settings
+                    .inner()
+                    .members()
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect(),
                 journal: settings.inner().journal().into(),
             }),
         })

@@ -40,10 +40,7 @@ pub(crate) fn serving_agent<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option
 }
 
 fn is_replicated(source: &Source) -> bool {
-    source
-        .postgres
-        .as_ref()
-        .is_some_and(|spec| !spec.members.is_empty())
+    source.agents().count() > 1
 }
 
 /// Why a backup by `agent` is known not to contain the cluster's current data.

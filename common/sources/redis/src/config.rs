@@ -1,6 +1,7 @@
 //! A `[redis.NAME]` section of `agent.toml`: addresses and credentials.
 
 use crate::{RedisError, Result};
+use holdfast_core::SourceRef;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use std::{fmt, net::IpAddr, path::PathBuf};
@@ -34,6 +35,8 @@ pub struct InstanceConfig {
     pub sentinel_user: Option<String>,
     /// The Sentinels' password, if it differs from the data servers'.
     pub sentinel_password_file: Option<PathBuf>,
+    /// The source of another host that this agent serves as a member.
+    pub source: Option<SourceRef>,
     /// Whether restores may write keys to this instance.
     #[serde(default)]
     pub allow_restore: bool,

@@ -48,7 +48,7 @@ pub(super) fn delete<R: Read>(
         if source_name.agent != *name && source.is_served_by(name) {
             return refuse::conflict(format!(
                 "agent {name} is a member of {source_name}; remove it from `members` in that source's \
-                     file, then run: holdfastctl apply -f FILE. For PostgreSQL, you can instead run: \
+                     file, then run: holdfastctl apply -f FILE. For a database, you can instead run: \
                      holdfastctl agent remove-member {source_name} {name}"
             ));
         }

@@ -204,8 +204,9 @@ fn withdraw<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     }
     if is_created_by_host && let Some(member) = source.agents().nth(1) {
         return refuse::conflict(format!(
-            "source {name} has other members; run `holdfast-agent protect postgres --undo` on {member} first or, to \
+            "source {name} has other members; run `holdfast-agent protect {} --undo` on {member} first or, to \
              retire only this host, ask an administrator to run: holdfastctl delete agent {}",
+            source.kind(),
             name.agent
         ));
     }

@@ -1,4 +1,4 @@
-//! Adds hosts to a PostgreSQL source as members, and removes them.
+//! Adds hosts to a source as members, and removes them.
 //!
 //! A host may add itself only to a source that `protect` has created, and only if it already has the keys of the
 //! source's vault. Otherwise it is an *applicant* until an administrator adds it.
@@ -10,12 +10,13 @@ use crate::{
     kv::Read,
     model::{
         ConfirmedPrimary, MemberAction, MemberChange, NewRoots, NodeIdentity, PolicyChange, SharedKeys,
-        Source, Streaming,
+        Source, SourceSpec, Streaming,
     },
     registration::{RegistrationQueries as _, not_permitted},
 };
 use holdfast_core::{Name, VaultId, limits::SOURCE_MEMBERS_MAX};
-use serde_json::{Value, json};
+use holdfast_kind::document::MEMBERS;
+use serde_json::{Map, Value, json};
 
 /// Maximum number of sources in other vaults of which one agent is a member.
 const SHARED_SOURCES_MAX: usize = 16;
@@ -24,8 +25,10 @@ const SHARED_SOURCES_MAX: usize = 16;
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange) -> Outcome {
     let (name, agent) = (&change.source, &change.agent);
     let before = cx.existing_source(name)?;
-    let (Some(spec), Some(owner)) = (&before.postgres, deleted_agents::owner_of(cx, name)?) else {
-        return refuse::invalid(format!("{name} is not an active physical PostgreSQL source"));
+    let Some(owner) = deleted_agents::owner_of(cx, name)?.filter(|_| accepts_members(&before)) else {
+        return refuse::invalid(format!(
+            "{name} is not an active source of a kind that has members"
+        ));
     };
     if cx.txn.registration(name)?.is_withdrawn {
         return refuse::conflict(format!(
@@ -47,7 +50,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange
                  run: holdfastctl delete agent {agent}"
             ));
         }
-        MemberAction::Remove if source.is_served_by(agent) && spec.streaming == Some(Streaming::Sync) => {
+        MemberAction::Remove if source.is_served_by(agent) && source.streaming() == Some(Streaming::Sync) => {
             return refuse::conflict(format!(
                 "{name} has `streaming: sync`, so commits could wait for {agent}; an administrator must change \
                  `members` with `holdfastctl apply`"
@@ -63,15 +66,23 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange
     cx.txn.put(keys::source(name), &source)?;
     let changes_members = is_member != source.is_served_by(agent);
     if changes_members {
-        let mut members = spec.members.clone();
+        let mut members: Vec<Name> = before.agents().skip(1).cloned().collect();
         members.retain(|member| member != agent);
         members.extend(is_member.then(|| agent.clone()));
-        set_members(cx, &source, members)?;
+        match source.spec.clone() {
+            Some(spec) => set_members_of_spec(cx, &source, SourceSpec { members, ..spec })?,
+            None => set_members(cx, &source, members)?,
+        }
     }
     Ok(Reply::Put {
         created: source.nodes.applicants.contains(agent),
         changed: changes_members || source != before,
     })
+}
+
+fn accepts_members(source: &Source) -> bool {
+    let settings = holdfast_specs::find(source.kind()).map(|kind| kind.document.settings);
+    source.postgres.is_some() || settings.is_some_and(|all| all.iter().any(|setting| setting.name == MEMBERS))
 }
 
 /// Records a host's report, and returns whether the host is to be a member.
@@ -90,8 +101,10 @@ fn join<R: Read>(
         source.nodes.first = Some(node.clone());
         return Ok(true);
     }
-    if source.cluster_id() != Some(node.system_id) {
-        return refuse::conflict(format!("{} belongs to another PostgreSQL cluster", source.source));
+    // The ID of a server group comes from the login of the source's own host, which its members can outlive.
+    let is_group_member = source.spec.is_some() && source.is_served_by(name);
+    if source.cluster_id() != Some(node.system_id) && !is_group_member {
+        return refuse::conflict(format!("{} belongs to another database cluster", source.source));
     }
     let is_admitted = source.is_served_by(name) || cx.txn.registration(&source.source)?.is_created_by_host;
     if is_admitted && agent.vault_for(&source.source) == vault {
@@ -135,6 +148,29 @@ fn share_keys<R: Read>(
     }
     agent.shared_keys.push(new.clone());
     Ok(cx.txn.put(keys::agent(name), &agent)?)
+}
+
+/// Stores `spec`, and repeats its members in its settings and in the source's document.
+fn set_members_of_spec<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source: &Source,
+    mut spec: SourceSpec,
+) -> Outcome<()> {
+    let mut values = sources::without_members(&spec);
+    if !spec.members.is_empty() {
+        values.insert(MEMBERS.into(), json!(spec.members));
+    }
+    spec.settings = json!(values).to_string();
+    let mut document: Map<String, Value> = serde_json::from_str(&source.document).unwrap_or_default();
+    document.insert(spec.kind.to_string(), Value::Object(values));
+    let settings = sources::Settings {
+        files: &None,
+        postgres: &None,
+        spec: Some(&spec),
+        limits: &source.limits,
+    };
+    let document = Value::Object(document).to_string();
+    sources::put(cx, &source.source, &document, settings, &PolicyChange::Keep).map(drop)
 }
 
 /// Changes the `members` setting. A source that `protect` has set up on a standby starts to stream when it gains its

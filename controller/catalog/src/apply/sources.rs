@@ -13,6 +13,8 @@ use crate::{
     split,
 };
 use holdfast_core::{HostLimits, Name, SessionId, SourceRef, VaultId, limits};
+use holdfast_kind::document::MEMBERS;
+use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
 /// Maximum size of a source's document, in bytes.
@@ -159,10 +161,20 @@ pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
         return new.cluster != old.cluster;
     }
     match (&new.spec, &old.spec) {
-        // Controllers do not interpret the settings of other source kinds, so any change may add data.
+        // Controllers do not interpret the settings of other source kinds, so any change but of the members may add data.
+        (Some(new), Some(old)) if !new.members.is_empty() || !old.members.is_empty() => {
+            new.kind != old.kind || without_members(new) != without_members(old)
+        }
         (Some(new), Some(old)) => new.kind != old.kind || new.settings != old.settings,
         _ => true,
     }
+}
+
+/// The settings of a source, other than its members.
+pub(super) fn without_members(spec: &SourceSpec) -> Map<String, Value> {
+    let mut settings: Map<String, Value> = serde_json::from_str(&spec.settings).unwrap_or_default();
+    settings.remove(MEMBERS);
+    settings
 }
 
 /// Validates the members of a source: the other agents that may back it up. They write to the source's vault, so they

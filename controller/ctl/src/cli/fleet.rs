@@ -13,13 +13,13 @@ pub(crate) enum AgentCommand {
     AllowProtect(AgentArgs),
     /// Revoke that permission. The host's sources are still backed up.
     DenyProtect(AgentArgs),
-    /// Approve hosts as members of a replicated PostgreSQL source.
+    /// Approve hosts as members of a replicated PostgreSQL or Redis source.
     ///
     /// A host in another vault receives the keys of the source's vault, and can then read all backups in it. Its own
-    /// sources stay in its own vault. Run `holdfast-agent protect postgres` on each host, before or afterwards.
+    /// sources stay in its own vault. Run `holdfast-agent protect` on each host, before or afterwards.
     #[command(after_help = examples::AGENT_ADD_MEMBER)]
     AddMember(MembersArgs),
-    /// Remove a member from a PostgreSQL source, or decline its request to join.
+    /// Remove a member from a source, or decline its request to join.
     ///
     /// If the host has received the keys of the source's vault, they are rotated, which also changes the database password.
     RemoveMember(MemberArgs),

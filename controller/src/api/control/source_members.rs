@@ -95,10 +95,7 @@ impl Control {
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = source?;
             if source.cluster_id() == Some(request.system_id)
-                && source
-                    .postgres
-                    .as_ref()
-                    .is_some_and(|spec| spec.method.is_local())
+                && source.postgres.as_ref().is_none_or(|spec| spec.method.is_local())
                 && !view.registration(&source.source)?.is_withdrawn
                 && !view.is_retired(&source)?
                 && response.sources.len() < FOUND_MAX

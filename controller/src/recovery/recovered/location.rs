@@ -184,6 +184,7 @@ impl Location<'_> {
             }
             (Placement::SourceName, None) => name = &section,
             (_, None) => {
+                settings.remove("members");
                 settings.insert("instance".into(), json!(section));
                 if let Some(database) = target.rename.as_ref().or(target.database.as_ref()) {
                     settings.insert("databases".into(), json!([database]));

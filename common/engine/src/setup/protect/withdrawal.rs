@@ -81,9 +81,11 @@ pub async fn plan_shared<'a>(
     } else {
         plan.note(format!("If `status` still lists this host, an administrator must run: holdfastctl agent remove-member {source} {agent}"));
     }
-    plan.note(format!(
-        "{source} is no longer protected whenever this server is the primary."
-    ));
+    if record.kind == "postgres" {
+        plan.note(format!(
+            "{source} is no longer protected whenever this server is the primary."
+        ));
+    }
     host.remove(&mut plan, &record.name, &["toml"]);
     host.reload(&mut plan);
     let files = [member_password_file, shared_keys_file].map(|file| file(&host.config.state_dir, source));

@@ -2,9 +2,9 @@
 
 use crate::{Driver, config::SECTIONS, restore, source};
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef};
 use holdfast_engine::{
-    config::AnyTable,
+    config::{AnyTable, Config},
     driver::{AgentDriver, AgentUndoer, DrillTarget, RestoreRequest},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
@@ -20,6 +20,10 @@ impl AgentDriver for Driver {
 
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::Redis(work.settings()?)))
+    }
+
+    fn may_have_members(&self, config: &Config, source: &SourceRef) -> bool {
+        SECTIONS.of(config).contains_key(&source.source)
     }
 
     fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {

@@ -17,7 +17,7 @@ use crate::{
 use async_trait::async_trait;
 use capture::Backup;
 use follower::RedisFollower;
-use holdfast_core::{Fault, Result, SourceRef};
+use holdfast_core::{Fault, Name, Result, SourceRef, fault};
 use holdfast_engine::{
     blocking::blocking,
     config::{Config, drop_in, named, no_section, restore_not_allowed},
@@ -38,12 +38,10 @@ pub(super) struct Redis(pub Settings);
 
 impl Redis {
     fn instance<'c>(&self, context: &'c JobContext, source: &SourceRef) -> Result<&'c InstanceConfig> {
-        let name = self.0.instance.as_ref().unwrap_or(&source.source);
-        instance(&context.config, name.as_str())
+        instance_of(&context.config, &context.state.membership.name, source, &self.0)
     }
 
     async fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
-        context.state.membership.check_owns(source)?;
         self.0.check()?;
         let instance = self.instance(context, source)?.clone();
         let cancel = Arc::clone(&context.cancel);
@@ -173,6 +171,31 @@ pub fn programs(config: &Config) -> Vec<PathBuf> {
         .values()
         .filter_map(|instance| instance.server_program.clone());
     configured.chain(crate::restore::installed_programs()).collect()
+}
+
+/// Returns the section with which `agent` serves a source. That of another host's source must name it, so that the
+/// controllers cannot send this host's data to another vault.
+fn instance_of<'c>(
+    config: &'c Config,
+    agent: &Name,
+    source: &SourceRef,
+    settings: &Settings,
+) -> Result<&'c InstanceConfig> {
+    if source.agent == *agent {
+        return instance(
+            config,
+            settings.instance.as_ref().unwrap_or(&source.source).as_str(),
+        );
+    }
+    let mut sections = SECTIONS.of(config).values();
+    sections
+        .find(|section| section.source.as_ref() == Some(source))
+        .ok_or_else(|| {
+            fault::denied(format!(
+                "{source} belongs to another agent, and no section of agent.toml names it"
+            ))
+            .with_hint("run `holdfast-agent protect redis` on this host")
+        })
 }
 
 /// Returns the `[redis.NAME]` section of `agent.toml`.

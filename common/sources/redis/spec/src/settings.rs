@@ -2,7 +2,7 @@
 
 use holdfast_core::Name;
 use holdfast_core::{Fault, fault};
-use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
+use holdfast_kind::document::{Document, Input, MEMBERS, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const DOCUMENT: Document = Document {
@@ -20,6 +20,7 @@ pub(crate) const DOCUMENT: Document = Document {
             Narrowing::Feature("writes between backups are no longer recoverable"),
         )
         .field(Input::Flag, "Store every write, for point-in-time recovery", ""),
+        Setting::new(MEMBERS, Narrowing::None),
     ],
     ..Document::DEFAULT
 };
@@ -38,6 +39,9 @@ pub struct Settings {
     /// Whether the replication stream is stored for point-in-time recovery.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub continuous: bool,
+    /// Additional agents that reach the same Sentinel group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<Name>,
 }
 
 impl SourceSettings for Settings {
@@ -47,6 +51,10 @@ impl SourceSettings for Settings {
 
     fn journal(&self) -> &'static str {
         if self.continuous { "continuous" } else { "" }
+    }
+
+    fn members(&self) -> &[Name] {
+        &self.members
     }
 }
 

@@ -97,7 +97,7 @@ pub(super) async fn remove(cluster: &Cluster, args: &MemberArgs) -> Result<()> {
         output.output,
         || {
             format!(
-                "{agent} is not a member of {source}; protection stops whenever its server is the primary\n"
+                "{agent} is not a member of {source}; it does not continue the backups after a failover\n"
             )
         },
     )

@@ -7,7 +7,7 @@ pub(super) use selection::{note_membership, select};
 
 use super::{RedisArgs, admin::url, backlog, location, user::Hash};
 use crate::{config::SECTIONS, detect::RedisServer};
-use holdfast_core::{Result, fault};
+use holdfast_core::{Result, SourceRef, fault};
 use holdfast_engine::{
     config::drop_in::{path_text, protect_command},
     setup::protect::{
@@ -20,6 +20,7 @@ use holdfast_engine::{
     },
 };
 use holdfast_net::durable;
+use holdfast_proto::v1::{FindClusterRequest, JoinClusterRequest};
 use holdfast_redis::{InstanceConfig, KIND};
 use member::Members;
 use selection::Selected;
@@ -67,19 +68,25 @@ pub(super) async fn plan<'a>(
             .clone()
             .with_hint("repeat this command when the group has a primary"));
     }
-    let source = host.registrar.source(&record.name);
-    let name = login_name(&source);
-    if host.is_new(&record) {
-        if host.options.name.is_none()
-            && let Some(plan) = defer_to_other_host(&members, &name)?
-        {
-            return Ok(plan);
-        }
-        record.is_inherited = members
-            .online
-            .iter()
-            .any(|member| member.agent_users().any(|user| user == name));
+    let is_unnamed = host.is_new(&record) && host.options.name.is_none();
+    let mut group_id = 0;
+    if (is_unnamed || record.shared_source.is_some())
+        && let Some((source, id)) = find_source(host, &members, &record).await?
+    {
+        group_id = id;
+        selector::inherit(host, &mut record, source.source.clone());
+        record.shared_source = (record.agent.as_ref() != Some(&source.agent)).then_some(source);
     }
+    // Each member has its own user.
+    let name = login_name(&host.registrar.source(&record.name));
+    if host.is_new(&record) {
+        let mut users = members.online.iter().flat_map(|member| member.agent_users());
+        record.is_inherited = users.any(|(user, _)| user == name);
+    }
+    if let Some(shared) = &record.shared_source {
+        host.registrar.alias(&record.name, shared);
+    }
+    let source = host.registrar.source(&record.name);
     let password = saved_or_new_password(&host.file(&record.name, "password"))?;
     let (hash, mut changes) = (Hash::of(&password), Plan::new(""));
     let mut servers = Setup::of(&record).unwrap_or_default().servers;
@@ -106,6 +113,7 @@ pub(super) async fn plan<'a>(
 
     let mut plan = Plan::new(format!("Protect the Sentinel group {} as {source}:", group.name));
     plan.note("The agent follows a replica if it can, across failovers, for point-in-time recovery. Each backup makes that server fork.");
+    plan.note("Run this command on the other hosts of the group too, so that one of them continues the source if a host is lost.");
     plan.note(SAVE_NOTE);
     let repeat = protect_command(KIND, record.name.as_str(), &host.options.config);
     for (address, error) in &members.offline {
@@ -121,7 +129,16 @@ pub(super) async fn plan<'a>(
         is_continuous: true,
         ..SourceData::default()
     };
-    source::register(host, &mut plan, &record, data).await?;
+    let request = JoinClusterRequest {
+        source: source.to_string(),
+        system_id: if record.shared_source.is_some() {
+            group_id
+        } else {
+            hash.group_id()
+        },
+        ..JoinClusterRequest::default()
+    };
+    source::register_node(host, &mut plan, &record, data, request, None).await?;
     Ok(plan)
 }
 
@@ -149,7 +166,10 @@ pub(super) async fn undo<'a>(
     }
     let members = Members::log_in(&addresses, selected.as_ref(), args, record)?;
     let hash = Hash::of(&saved_or_new_password(&host.file(&record.name, "password"))?);
-    let mut plan = withdrawal::plan(host, record).await?;
+    let mut plan = match &record.shared_source {
+        Some(source) => withdrawal::plan_shared(host, record, source).await?.0,
+        None => withdrawal::plan(host, record).await?,
+    };
     plan.note(SAVE_NOTE);
     for member in &members.online {
         member.delete_users(&mut plan, &hash, None);
@@ -204,30 +224,44 @@ fn check_not_configured(host: &Host, selected: &Selected, running: &[RedisServer
     }
 }
 
-/// Returns an empty plan if another agent follows the group. Fails if another set-up exists, but may not cover it.
-fn defer_to_other_host<'a>(members: &Members, own: &str) -> Result<Option<Plan<'a>>> {
-    let users = members.online.iter().flat_map(|member| member.agent_users());
-    let others: BTreeSet<_> = users.filter(|user| *user != own).collect();
-    for other in &others {
-        let is_everywhere = members.online.len() > 1
-            && members
-                .online
+/// Finds the group's source through the users that `protect` has created, and returns it with its ID. A copy of the
+/// group can have the same users, so an agent must be connected unless the source already lists this host.
+async fn find_source(host: &Host, members: &Members, record: &Record) -> Result<Option<(SourceRef, u64)>> {
+    let own = host.registrar.source(&record.name);
+    // Sorted so that the connected users come first.
+    let mut users = BTreeSet::new();
+    for member in &members.online {
+        for (user, hash) in member.agent_users() {
+            users.insert((!member.admin.is_connected(user)?, user, hash.group_id()));
+        }
+    }
+    let is_followed = users.iter().any(|(is_idle, ..)| !is_idle);
+    for &(_, _, system_id) in &users {
+        let request = FindClusterRequest {
+            system_id,
+            ..FindClusterRequest::default()
+        };
+        for found in host.registrar.find_cluster(&request).await?.sources {
+            let source: SourceRef = found.source.parse().map_err(fault::invalid)?;
+            let is_listed = found
+                .members
                 .iter()
-                .all(|member| member.agent_users().any(|user| user == *other));
-        for member in &members.online {
-            if is_everywhere && member.admin.is_connected(other)? {
-                return Ok(Some(Plan::new(format!(
-                    "Nothing to do: another agent follows this group, as the ACL user {other}. For a second, independent source, add --name NAME."
-                ))));
+                .any(|member| member.name == own.agent.as_str());
+            if (record.shared_source.as_ref()).map_or(is_followed || is_listed, |shared| *shared == source) {
+                return Ok(Some((source, system_id)));
             }
         }
     }
-    others.first().map_or(Ok(None), |other| {
-        Err(conflict(
-            format!("another set-up has created the ACL user {other} in this group, but its agent is not connected or does not cover every server"),
-            "repeat or undo `protect redis` on that host, or add --name NAME for a source on this host",
-        ))
-    })
+    let own_user = login_name(&own);
+    match users.iter().find(|(_, user, _)| *user != own_user) {
+        Some((_, other, _)) if record.shared_source.is_none() => Err(conflict(
+            format!(
+                "another set-up has created the ACL user {other} in this group, but its agent is not connected or its source does not accept this host"
+            ),
+            "repeat or undo `protect redis` on that host, or add --name NAME for a separate source on this host",
+        )),
+        _ => Ok(None),
+    }
 }
 
 /// Adds the steps that write the source's section and the Sentinels' password.
@@ -247,6 +281,8 @@ fn configure<'a>(
         ("user", user),
         ("password_file", path_text(&password_file)?),
     ];
+    let shared = record.shared_source.as_ref().map(ToString::to_string);
+    settings.extend(shared.as_deref().map(|source| ("source", source)));
     if let Some(password) = admin.password.clone() {
         plan.note("The agent will log in to the Sentinels with the same rights as this command.");
         settings.push(("sentinel_password_file", path_text(&sentinel_file)?));

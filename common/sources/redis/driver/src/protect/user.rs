@@ -16,6 +16,8 @@ use std::collections::BTreeSet;
 
 const RULES: &str = "-@all +info +psync +replconf +acl|list +config|get";
 const NAME_PREFIX: &str = "holdfast_";
+/// The number of hexadecimal digits of a hash that identify a group.
+const GROUP_ID_DIGITS: usize = 16;
 
 /// The hash of a password that `protect` has generated, as it appears in a user's definition.
 #[derive(Clone)]
@@ -29,6 +31,12 @@ impl Hash {
     /// The rules of the agent's user with this password.
     pub fn rules(&self) -> String {
         format!("on {} {RULES}", self.0)
+    }
+
+    /// The ID under which the other hosts of a group find the source. Only they can read the hash.
+    pub fn group_id(&self) -> u64 {
+        let digits = self.0.get(1..=GROUP_ID_DIGITS).unwrap_or_default();
+        u64::from_str_radix(digits, 16).unwrap_or(0)
     }
 
     /// Whether a line defines a user of the agent with this password.

@@ -12,6 +12,7 @@
 
 mod connect;
 mod selection;
+mod standby;
 
 use super::{
     attachment::{Attachment, Event},
@@ -24,7 +25,7 @@ use holdfast_core::{ErrorKind, HasKind as _, Result, StreamPosition, UnixMillis}
 use holdfast_engine::{
     blocking::blocking,
     follow::{FollowerContext, FollowerState, Gap},
-    journal::{StreamWriter, WriterOptions},
+    journal::StreamWriter,
     sources::Follower,
 };
 use holdfast_redis::{
@@ -48,6 +49,8 @@ use std::{
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The pause grows with the number of failed attempts, up to this multiple.
 const RETRY_FACTOR_MAX: u32 = 8;
+/// A member that cannot attach for this long releases the stream, so that another member can try.
+const RELEASE_AFTER: Duration = Duration::from_secs(60);
 /// After this long without a heartbeat, a problem is reported.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a link may deliver nothing although the server is ahead.
@@ -64,36 +67,34 @@ pub(super) struct RedisFollower {
 #[async_trait]
 impl Follower for RedisFollower {
     async fn run(&self, context: &FollowerContext) -> Result<()> {
-        let name = self.settings.instance.as_ref().unwrap_or(&context.source.source);
-        let instance = super::instance(&context.config, name.as_str())?;
+        let agent = &context.state.membership.name;
+        let instance = super::instance_of(&context.config, agent, &context.source, &self.settings)?;
         tokio::select! {
-            result = follow(context, instance, self.settings.read_from) => result,
+            result = follow(context, instance, &self.settings) => result,
             () = context.stop.cancelled() => Ok(()),
         }
     }
 }
 
-async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from: ReadFrom) -> Result<()> {
-    let options = WriterOptions {
-        take_over: true,
-        ..WriterOptions::default()
-    };
-    let (writer, resume) = context.open_writer(options).await?;
+async fn follow(context: &FollowerContext, instance: &InstanceConfig, settings: &Settings) -> Result<()> {
+    let has_members = !settings.members.is_empty();
+    // Logins are also watched while no server can be followed.
+    let group = Attachment::new();
+    let login_warnings = group.watch_logins(instance.clone())?;
+    let (writer, resume) = standby::open_writer(context, has_members, &login_warnings).await?;
     let history = resume.as_ref().and_then(|resume| {
         let history = History::decode(&resume.cursor).ok()?;
         (history.stream == resume.position.stream).then_some(history)
     });
     let bases = Arc::new(Bases::new(history.clone(), writer.durable()));
     context.publish(Arc::clone(&bases));
-    // Logins are also watched while no server can be followed.
-    let group = Attachment::new();
     let mut run = FollowerRun {
         context,
         instance,
-        read_from,
+        read_from: settings.read_from,
         writer: writer.clone(),
         bases,
-        login_warnings: group.watch_logins(instance.clone())?,
+        login_warnings,
         history,
         splitter: History::decode_splitter(resume.as_ref().map_or(&[][..], |resume| &resume.cursor[..])),
         replayable_commands: CommandNames::default(),
@@ -108,7 +109,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         uncertain_until: 0,
     };
     tokio::select! {
-        result = run.attach_repeatedly() => result,
+        result = run.attach_repeatedly(has_members) => result,
         error = writer.failed() => Err(error),
     }
 }
@@ -201,7 +202,9 @@ impl StreamEnd {
 
 impl FollowerRun<'_> {
     /// Attaches in a loop. Server failures are retried here, because reopening the writer would store a page each time.
-    async fn attach_repeatedly(&mut self) -> Result<()> {
+    /// Returns without an error to release the stream to another member.
+    async fn attach_repeatedly(&mut self, has_members: bool) -> Result<()> {
+        let mut detached_at = Instant::now();
         let (mut failures, mut last_logged) = (0, String::new());
         loop {
             let mut attachment = Attachment::new();
@@ -210,6 +213,7 @@ impl FollowerRun<'_> {
                     (failures, last_logged) = (0, String::new());
                     let reason = self.stream(&mut attachment, attached).await?;
                     self.bases.mark_detached();
+                    detached_at = Instant::now();
                     tracing::info!(source = %self.context.source, %reason, "the Redis replication link has ended");
                 }
                 Err(error) if error.downcast::<RedisError>().is_some() => {
@@ -229,6 +233,9 @@ impl FollowerRun<'_> {
                 Err(error) => return Err(error),
             }
             drop(attachment);
+            if has_members && detached_at.elapsed() >= RELEASE_AFTER {
+                return self.writer.flush().await;
+            }
             tokio::time::sleep(RETRY_PAUSE * failures.max(1)).await;
         }
     }

@@ -8,7 +8,7 @@ use crate::sources::redis::{SOURCE, assert_reports};
 use holdfast_integration::{
     harness::{
         Cluster,
-        exit_code::{CONFLICT, DENIED, FINDINGS, INVALID, NOT_FOUND},
+        exit_code::{CONFLICT, DENIED, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
         redis::AGENT,
     },
     wait,
@@ -26,7 +26,7 @@ fn every_server_gets_the_user_until_the_set_up_is_undone() {
     group.servers[2].process.kill();
     assert_reports(group.protect(&cluster, "--name main"), 0, "is skipped");
     let repeated = group.protect(&cluster, "").ok().text();
-    assert!(repeated.contains("1. Check"), "{repeated}");
+    assert!(repeated.contains("2. Check"), "{repeated}");
 
     // One server returns, and another one, which has an ACL file, is added.
     group.servers[2].restart(&cluster);
@@ -85,7 +85,9 @@ fn a_group_replaces_its_server_and_remains_one_source() {
     cluster.add_agent("cache2", &[]);
     let _ = cluster.ctl(["agent", "allow-protect", "cache2"]).ok();
     let second = format!("--port {}", group.sentinels[1].port);
-    assert_reports(protect(&cluster, "cache2", &second), 0, "Nothing to do");
+    let approval = format!("agent add-member {SOURCE} cache2");
+    assert_reports(protect(&cluster, "cache2", &second), PARTIAL, &approval);
+    assert_reports(protect(&cluster, "cache2", "--group shop --undo"), 0, "Leave");
     cluster.kill_agent(AGENT);
     assert_reports(protect(&cluster, "cache2", &second), CONFLICT, "not connected");
     let _ = protect(&cluster, "cache2", &format!("{second} --name copy")).ok();

@@ -106,11 +106,8 @@ impl Member {
     }
 
     /// The users that `protect` has created from any host.
-    pub fn agent_users(&self) -> impl Iterator<Item = &str> {
-        self.users
-            .lines()
-            .filter_map(user::defined_by_protect)
-            .map(|(name, _)| name)
+    pub fn agent_users(&self) -> impl Iterator<Item = (&str, Hash)> {
+        self.users.lines().filter_map(user::defined_by_protect)
     }
 
     /// Adds the steps that create or repair the agent's user, and delete those of the agent's former names.
