@@ -3,6 +3,7 @@
 
 mod failovers;
 mod group;
+mod histories;
 mod independence;
 mod load;
 mod protect_group;

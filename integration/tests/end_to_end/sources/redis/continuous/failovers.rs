@@ -117,7 +117,7 @@ fn assert_matches_a_primary(cluster: &Cluster, records: [&WriteLog; 2], target: 
 }
 
 /// Repeats the cases in a random order.
-fn cycle<T: Clone>(random: &mut Rng, mut cases: Vec<T>) -> impl Iterator<Item = T> + use<T> {
+pub(super) fn cycle<T: Clone>(random: &mut Rng, mut cases: Vec<T>) -> impl Iterator<Item = T> + use<T> {
     cases.sort_by_cached_key(|_| random.bits());
     cases.into_iter().cycle()
 }
