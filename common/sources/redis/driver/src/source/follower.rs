@@ -12,6 +12,7 @@
 
 mod connect;
 mod selection;
+mod standby;
 
 use super::{
     attachment::{Attachment, Event},
@@ -24,11 +25,11 @@ use holdfast_core::{ErrorKind, HasKind as _, Result, StreamPosition, UnixMillis}
 use holdfast_engine::{
     blocking::blocking,
     follow::{FollowerContext, FollowerState, Gap},
-    journal::{StreamWriter, WriterOptions},
+    journal::StreamWriter,
     sources::Follower,
 };
 use holdfast_redis::{
-    Address, Client, InstanceConfig, ReadFrom, RedisError, ServerVersion, Settings,
+    Address, Client, Info, InstanceConfig, ReadFrom, RedisError, ServerVersion, Settings,
     aof::CommandNames,
     guard::LinkGuard,
     history::History,
@@ -48,6 +49,8 @@ use std::{
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The pause grows with the number of failed attempts, up to this multiple.
 const RETRY_FACTOR_MAX: u32 = 8;
+/// A member that cannot attach for this long releases the stream, so that another member can try.
+const RELEASE_AFTER: Duration = Duration::from_secs(60);
 /// After this long without a heartbeat, a problem is reported.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a link may deliver nothing although the server is ahead.
@@ -64,36 +67,34 @@ pub(super) struct RedisFollower {
 #[async_trait]
 impl Follower for RedisFollower {
     async fn run(&self, context: &FollowerContext) -> Result<()> {
-        let name = self.settings.instance.as_ref().unwrap_or(&context.source.source);
-        let instance = super::instance(&context.config, name.as_str())?;
+        let agent = &context.state.membership.name;
+        let instance = super::instance_of(&context.config, agent, &context.source, &self.settings)?;
         tokio::select! {
-            result = follow(context, instance, self.settings.read_from) => result,
+            result = follow(context, instance, &self.settings) => result,
             () = context.stop.cancelled() => Ok(()),
         }
     }
 }
 
-async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from: ReadFrom) -> Result<()> {
-    let options = WriterOptions {
-        take_over: true,
-        ..WriterOptions::default()
-    };
-    let (writer, resume) = context.open_writer(options).await?;
+async fn follow(context: &FollowerContext, instance: &InstanceConfig, settings: &Settings) -> Result<()> {
+    let has_members = !settings.members.is_empty();
+    // Logins are also watched while no server can be followed.
+    let group = Attachment::new();
+    let login_warnings = group.watch_logins(instance.clone())?;
+    let (writer, resume) = standby::open_writer(context, has_members, &login_warnings).await?;
     let history = resume.as_ref().and_then(|resume| {
         let history = History::decode(&resume.cursor).ok()?;
         (history.stream == resume.position.stream).then_some(history)
     });
     let bases = Arc::new(Bases::new(history.clone(), writer.durable()));
     context.publish(Arc::clone(&bases));
-    // Logins are also watched while no server can be followed.
-    let group = Attachment::new();
     let mut run = FollowerRun {
         context,
         instance,
-        read_from,
+        read_from: settings.read_from,
         writer: writer.clone(),
         bases,
-        login_warnings: group.watch_logins(instance.clone())?,
+        login_warnings,
         history,
         splitter: History::decode_splitter(resume.as_ref().map_or(&[][..], |resume| &resume.cursor[..])),
         replayable_commands: CommandNames::default(),
@@ -108,7 +109,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         uncertain_until: 0,
     };
     tokio::select! {
-        result = run.attach_repeatedly() => result,
+        result = run.attach_repeatedly(has_members) => result,
         error = writer.failed() => Err(error),
     }
 }
@@ -165,6 +166,8 @@ struct NewStream {
     offset: u64,
     /// Why the previous stream could not be continued; empty if there is none.
     reason: String,
+    /// The state of the primary or, without Sentinel, of the followed server.
+    primary: Option<Info>,
 }
 
 /// The end of the journal's stream.
@@ -199,7 +202,9 @@ impl StreamEnd {
 
 impl FollowerRun<'_> {
     /// Attaches in a loop. Server failures are retried here, because reopening the writer would store a page each time.
-    async fn attach_repeatedly(&mut self) -> Result<()> {
+    /// Returns without an error to release the stream to another member.
+    async fn attach_repeatedly(&mut self, has_members: bool) -> Result<()> {
+        let mut detached_at = Instant::now();
         let (mut failures, mut last_logged) = (0, String::new());
         loop {
             let mut attachment = Attachment::new();
@@ -208,6 +213,7 @@ impl FollowerRun<'_> {
                     (failures, last_logged) = (0, String::new());
                     let reason = self.stream(&mut attachment, attached).await?;
                     self.bases.mark_detached();
+                    detached_at = Instant::now();
                     tracing::info!(source = %self.context.source, %reason, "the Redis replication link has ended");
                 }
                 Err(error) if error.downcast::<RedisError>().is_some() => {
@@ -227,6 +233,9 @@ impl FollowerRun<'_> {
                 Err(error) => return Err(error),
             }
             drop(attachment);
+            if has_members && detached_at.elapsed() >= RELEASE_AFTER {
+                return self.writer.flush().await;
+            }
             tokio::time::sleep(RETRY_PAUSE * failures.max(1)).await;
         }
     }
@@ -262,7 +271,7 @@ impl FollowerRun<'_> {
         id: &str,
         version: ServerVersion,
         new_stream: Option<NewStream>,
-    ) -> Result<History> {
+    ) -> Result<()> {
         let history = match (self.history.take(), new_stream) {
             (Some(mut history), None) => {
                 history.continue_as(id, self.offset);
@@ -270,9 +279,27 @@ impl FollowerRun<'_> {
             }
             (previous, new_stream) => {
                 let now = self.writer.now();
-                let NewStream { offset, reason } = new_stream.unwrap_or_default();
+                let NewStream {
+                    offset,
+                    mut reason,
+                    primary,
+                } = new_stream.unwrap_or_default();
                 let mut history = History::begin(previous.as_ref(), now, id, offset);
                 history.server = Some(version);
+                if let Some(primary) = &primary {
+                    history.rollback = (previous.as_ref()).and_then(|previous| {
+                        previous.find_rollback(primary, self.offset, self.last_record_time, now)
+                    });
+                    history.emptied = history.emptied.or(history.rollback);
+                    history.record_keys(primary.keys(), now);
+                }
+                if history.rollback.is_some() {
+                    reason = format!(
+                        "the server was rolled back to older data or to none; to recover the lost writes, see \
+                         `holdfastctl events {}`",
+                        self.context.source
+                    );
+                }
                 self.splitter = Splitter::default();
                 self.confirmed_at = now;
                 self.has_unreplayable_command = false;
@@ -296,15 +323,15 @@ impl FollowerRun<'_> {
                 history
             }
         };
-        self.history = Some(history.clone());
         self.bases.mark_attached(&history);
-        Ok(history)
+        self.history = Some(history);
+        Ok(())
     }
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
         let updating = self.update_history(&attached.replication_id, attached.version, attached.new_stream);
-        let history = updating.await?;
+        updating.await?;
         // Commands that come from the backlog are stamped with their arrival time, which is later than their execution.
         // A restore recognises such a period only by a long interval between two heartbeats. If the interruption was
         // too short to cause one, withhold heartbeats until the interval is long enough.
@@ -358,7 +385,7 @@ impl FollowerRun<'_> {
                     {
                         return error.downcast::<RedisError>().cloned().ok_or(error);
                     }
-                    self.append(&history, &bytes).await?;
+                    self.append(&bytes).await?;
                     watch.progressed_at = Instant::now();
                 }
                 Some(Event::Sampled(sample, time, instant)) => {
@@ -367,6 +394,9 @@ impl FollowerRun<'_> {
                     }
                     self.report(&watch, &sample);
                     if let Ok(offset) = sample.current {
+                        if let Some(history) = &mut self.history {
+                            history.record_keys(sample.info.keys(), time);
+                        }
                         watch.add_pending(PendingSample {
                             offset,
                             time,
@@ -385,12 +415,12 @@ impl FollowerRun<'_> {
     }
 
     /// Appends received bytes to the journal, stamped with their arrival time.
-    async fn append(&mut self, history: &History, bytes: &[u8]) -> Result<()> {
-        let cursor = history.encode_with(&self.splitter);
+    async fn append(&mut self, bytes: &[u8]) -> Result<()> {
+        let cursor = (self.history.as_ref()).map(|history| history.encode_with(&self.splitter));
         self.last_record_time = self.last_record_time.max(self.writer.now() + CLOCK_MARGIN_MS);
         let end = self
             .writer
-            .append_at(self.last_record_time, bytes, Some(&cursor))
+            .append_at(self.last_record_time, bytes, cursor.as_deref())
             .await?;
         self.offset = end.offset;
         Ok(())
@@ -424,7 +454,12 @@ impl FollowerRun<'_> {
             };
             self.replayable_commands.merge(names);
         }
-        self.has_unconfirmed_writes |= splitter.complete().writes != self.splitter.complete().writes;
+        if splitter.complete().writes != self.splitter.complete().writes
+            && let Some(history) = &mut self.history
+        {
+            self.has_unconfirmed_writes = true;
+            history.record_write(self.offset + bytes.len() as u64);
+        }
         self.splitter = splitter;
         Ok(())
     }
