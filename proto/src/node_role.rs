@@ -15,6 +15,11 @@ pub const OFFLINE: &str = "offline";
 /// The agent has not reported on the server.
 pub const UNKNOWN: &str = "unknown";
 
+/// The `reason` of a [`Recoverable`](crate::v1::Recoverable) while the WAL of a promoted member is not stored yet.
+pub const PROMOTED: &str = "promoted";
+/// That `reason` while a member's server accepts writes that the journal has refused.
+pub const TWO_PRIMARIES: &str = "two-primaries";
+
 impl DatabaseNode {
     /// Whether both servers are on the same timeline. Its number is not enough, because two promotions can choose the
     /// same one.

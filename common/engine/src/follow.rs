@@ -18,7 +18,10 @@ use crate::{
     state::State,
 };
 use holdfast_core::{Name, Result, SourceRef, StreamRange, UnixMillis, fault};
-use holdfast_net::client::{ClientTls, ConnectOptions, connect};
+use holdfast_net::{
+    client::{ClientTls, ConnectOptions, connect},
+    status::from_status,
+};
 use holdfast_proto::v1::{self, registration_service_client::RegistrationServiceClient};
 use parking_lot::Mutex;
 use report::Status;
@@ -140,6 +143,23 @@ impl FollowerContext {
             cluster_sources::find(&RegistrationServiceClient::new(connection), &request).await
         };
         Ok(within(READ_TIMEOUT, call).await?.sources.pop())
+    }
+
+    /// Closes this generation of the journal, because the source's server has another history. The follower is then
+    /// restarted.
+    pub async fn replace_history(&self, generation: u64) -> Result<()> {
+        let request = v1::ReplaceHistoryRequest {
+            source: self.source.to_string(),
+            generation,
+        };
+        let call = async {
+            let connection = connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?;
+            let response = RegistrationServiceClient::new(connection)
+                .replace_history(request)
+                .await;
+            response.map(drop).map_err(from_status)
+        };
+        within(READ_TIMEOUT, call).await
     }
 
     /// Logs a gap and saves it, so that reports include it even after a restart. Blocks during the write.

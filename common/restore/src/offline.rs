@@ -110,6 +110,8 @@ pub struct OfflineRepository {
     pages: BTreeMap<SnapshotId, Root>,
     /// The stream tail that was read most recently.
     tail: Option<(TailId, Arc<StreamTail>)>,
+    /// The tails of the generations that follow the journal that was read.
+    later_tails: Vec<(TailId, Arc<StreamTail>)>,
     refused: Vec<Refused>,
     /// The unusable files of catalog backups that are newer than the inventory.
     damaged_catalog: Vec<Refused>,
@@ -172,6 +174,7 @@ impl OfflineRepository {
             roots: BTreeMap::new(),
             pages: BTreeMap::new(),
             tail: None,
+            later_tails: Vec::new(),
             refused: Vec::new(),
             damaged_catalog: Vec::new(),
             packs: tokio::sync::OnceCell::new(),
@@ -194,7 +197,8 @@ impl OfflineRepository {
             unrelated.extend(others.flat_map(|(_, pages)| pages).copied());
         }
         self.read_roots(|vault, id| vault == clear.vault && !unrelated.contains(&id))
-            .await
+            .await?;
+        self.read_later_tails(&streams::journal_of(snapshot.root())).await
     }
 
     async fn list_roots(&mut self) -> Result<()> {
@@ -323,7 +327,9 @@ impl OfflineRepository {
     /// The stored journal with which a snapshot is recovered. If a name was archived twice, its first content is used,
     /// as in the catalog.
     pub fn journal(&self, snapshot: &Snapshot) -> Journal {
-        self.journal_with(&streams::journal_of(snapshot.root()), snapshot.reader().clone())
+        let id = streams::journal_of(snapshot.root());
+        let open = |id: &TailId| self.journal_with(id, snapshot.reader().clone());
+        open(&id).with_successors(self.journals_after(&id).iter().map(open))
     }
 
     /// When the snapshot's journal first refused a file, because it already had different content under that name. This

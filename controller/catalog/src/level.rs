@@ -7,7 +7,7 @@ use crate::{
     audit::AuditChange,
     command::Command,
     error::{Refusal, Result},
-    model::{CLUSTER_LEVEL, JobWork},
+    model::{CLUSTER_LEVEL, JobWork, MemberAction},
     query::Queries,
     registration::RegistrationChange,
 };
@@ -67,7 +67,8 @@ pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Ref
         }
         | Command::Audit(AuditChange::LocalOutcome { .. }) => OUTCOMES,
         Command::Registration(RegistrationChange::Member(change))
-            if (view.source(&change.source)?).is_some_and(|source| source.spec.is_some()) =>
+            if matches!(change.action, MemberAction::SetTest(_))
+                || (view.source(&change.source)?).is_some_and(|source| source.spec.is_some()) =>
         {
             OUTCOMES
         }

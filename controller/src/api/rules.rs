@@ -181,6 +181,7 @@ const REGISTRATION: &[Rule] = &[
     ("ListRecovered", Agents, OwnVaults),
     ("FindCluster", Agents, OwnVaults),
     ("JoinCluster", Agents, OwnVaults),
+    ("ReplaceHistory", Agents, OwnVaults),
     ("GetOwnJob", Agents, OwnVaults),
     ("GetOwnSource", Agents, OwnVaults),
     ("ListOwnSources", Agents, OwnVaults),

@@ -2,7 +2,7 @@
 //! `holdfast_postgres::recoverable` evaluates: a base backup, the WAL in the journal and the stream tail, and the state
 //! of the server. The evaluation's `Limit` is the reason why recovery cannot go further.
 
-use super::{Concern, Health, Kind, kinds};
+use super::{Concern, DAY_MS, Health, Kind, kinds};
 use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
@@ -12,13 +12,14 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
+    replay::lineage_of,
     scheduling::{Observed, backup_agent},
     selection::newest_base,
 };
-use holdfast_core::{Generation, Name, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, count_of};
+use holdfast_core::{Generation, Name, SourceRef, StreamRange, UnixMillis, count_of};
 use holdfast_postgres::{
-    ArchiveState, ArchivedFile, BaseBackup, Limit, Lsn, Recoverable, Segment, SegmentSize, ServerState,
-    StreamedWal, TimelineHistory, TimelineId, recoverable,
+    ArchiveState, ArchivedFile, BaseBackup, Inheritance, Limit, Lsn, Recoverable, Segment, SegmentSize,
+    ServerState, StreamedWal, TimelineHistory, TimelineId, recoverable,
 };
 use holdfast_proto::{node_role, v1};
 use std::collections::HashSet;
@@ -27,8 +28,6 @@ use std::collections::HashSet;
 const EARLIER_TIMELINES: u32 = 4;
 /// The offset of the WAL position in a segment name, after the timeline.
 const POSITION_OFFSET: usize = 8;
-/// The reason of a recovery that cannot follow a promotion yet.
-const PROMOTED: &str = "promoted";
 /// For how long after a replacement the archives are checked for the gaps that it caused.
 const REPLACEMENT_CHECK_MS: u64 = 24 * 3600 * 1000;
 
@@ -53,10 +52,8 @@ impl Health {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
                 evaluation = evaluate(&view, &source, &newest, &server, &tail, self.catalog.now())?;
                 message = evaluation.map(|evaluation| to_wire(name, &evaluation));
-                if let Some(evaluation) = evaluation.filter(|found| found.limit == Limit::EndOfArchive)
-                    && let Some((agent, timeline)) = self.unstored_promotion(&view, &source, &tail)?
-                {
-                    message = Some(after_promotion(name, &evaluation, agent, timeline));
+                if let Some(evaluation) = evaluation.filter(|found| found.limit == Limit::EndOfArchive) {
+                    message = self.unfollowed_primary(&source, &evaluation).or(message);
                 }
             } else {
                 message = Some(after_reset(&newest));
@@ -65,6 +62,7 @@ impl Health {
         // A deleted host's problems cannot be fixed, so do not report them.
         if !view.is_retired(&source)? {
             add_concerns(&source, message.as_ref(), evaluation, concerns);
+            concerns.extend(discarded_commits(&view, &source, self.catalog.now())?);
         }
         Ok(message)
     }
@@ -98,36 +96,57 @@ impl Health {
         Ok(evaluation.map(|evaluation| evaluation.limit))
     }
 
-    /// A member whose server is a primary on a timeline of which the journal has nothing, and that timeline. After an
-    /// asynchronous failover, the member's agent first rules out a second primary.
-    fn unstored_promotion<'s>(
-        &self,
-        view: &CatalogView,
-        source: &'s Source,
-        tail: &[StreamRange],
-    ) -> Result<Option<(&'s Name, u32)>> {
-        if source.streaming().is_none() || source.agents().count() < 2 {
-            return Ok(None);
-        }
-        let has_file = |prefix: String| -> Result<bool> {
-            let key = keys::journal_file(&source.source, source.generation(), &prefix);
-            Ok(!view.list::<JournalFile>(&key, None, 1)?.items.is_empty())
+    /// The result while a member's server accepts writes that the journal does not receive, unless it is a declared test.
+    fn unfollowed_primary(&self, source: &Source, evaluation: &Recoverable) -> Option<v1::Recoverable> {
+        let name = &source.source;
+        let members = Vec::from_iter(
+            source
+                .agents()
+                .map(|agent| (agent, Observed::of(name, agent, &*self.fleet))),
+        );
+        // An agent that cannot open its stream does not get as far as a decision.
+        let is_promoted = |member: &Observed| {
+            member.role() == node_role::PRIMARY
+                && !member.is_streaming
+                && (member.node.as_ref()).is_some_and(|node| node.timeline > evaluation.timeline.get())
         };
-        for agent in source.agents() {
-            let member = Observed::of(&source.source, agent, &*self.fleet);
-            let timeline = member.node.as_ref().map_or(0, |node| node.timeline);
-            let is_promoted = member.role() == node_role::PRIMARY && timeline > 1;
-            if !is_promoted || member.is_streaming {
-                continue;
-            }
-            let is_stored = tail.iter().any(|range| range.stream.0 == u64::from(timeline))
-                || has_file(format!("{timeline:08X}"))?
-                || has_file(format!("{RANGE_ENTRY_PREFIX}{timeline:016x}."))?;
-            if !is_stored {
-                return Ok(Some((agent, timeline)));
-            }
-        }
-        Ok(None)
+        let (agent, member) = members
+            .iter()
+            .find(|(agent, member)| match member.unfollowed_timeline() {
+                Some(timeline) => source.nodes.tests.get(*agent) != Some(&timeline),
+                None => members.len() > 1 && is_promoted(member),
+            })?;
+        let timeline = member.node.as_ref()?.timeline;
+        let (reason, text, remedy) = if member.role() == node_role::COPY {
+            (
+                node_role::TWO_PRIMARIES,
+                format!(
+                    "recoverable only without the commits on {agent}, which is a second primary on timeline {timeline}"
+                ),
+                format!(
+                    "if it is the real primary, run `holdfastctl agent set-primary {name} {agent}`; if it is a test, run \
+                     `holdfastctl agent set-test {name} {agent}`; otherwise, stop it or make it a standby"
+                ),
+            )
+        } else {
+            (
+                node_role::PROMOTED,
+                format!(
+                    "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL \
+                     is not stored yet"
+                ),
+                format!(
+                    "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
+                ),
+            )
+        };
+        Some(v1::Recoverable {
+            source: name.to_string(),
+            until: evaluation.until,
+            reason: reason.into(),
+            text,
+            remedy,
+        })
     }
 
     /// The server state from the agents' latest reports. If there are several primaries, the one on the newest timeline
@@ -173,8 +192,9 @@ fn add_concerns(
         Concern::new(kind, format!("{key} {name}"), name.to_string(), text)
     };
     if let Some(message) = message.filter(|message| !message.remedy.is_empty()) {
-        let is_promoted = message.reason == PROMOTED;
+        let is_promoted = message.reason == node_role::PROMOTED;
         let kind = match limit {
+            _ if message.reason == node_role::TWO_PRIMARIES => kinds::second_primary(name),
             _ if is_promoted => kinds::wal_alert(name),
             None | Some(Limit::EndOfArchive) => kinds::backup_needed(name),
             Some(Limit::NoArchive | Limit::ArchivingOff) => kinds::wal_not_archived(name),
@@ -243,25 +263,45 @@ fn to_wire(name: &SourceRef, evaluation: &Recoverable) -> v1::Recoverable {
     }
 }
 
-/// The result while the WAL of a promoted member is not stored.
-fn after_promotion(
-    name: &SourceRef,
-    evaluation: &Recoverable,
-    agent: &Name,
-    timeline: u32,
-) -> v1::Recoverable {
-    v1::Recoverable {
-        source: name.to_string(),
-        until: evaluation.until,
-        reason: PROMOTED.into(),
-        text: format!(
-            "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL is \
-             not stored yet"
-        ),
-        remedy: format!(
-            "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
-        ),
+/// Reports the recent forks that have left stored WAL outside the surviving history.
+fn discarded_commits(view: &CatalogView, source: &Source, now: UnixMillis) -> Result<Vec<Concern>> {
+    let name = &source.source;
+    let lineage = lineage_of(view, name, source.generation())?;
+    let concern = |since: UnixMillis, cause: String, selection: String| Concern {
+        since,
+        ..Concern::new(
+            kinds::commits_discarded(name),
+            format!("discarded {name} {selection}"),
+            name.to_string(),
+            format!(
+                "{cause}, so the primary lacks any commits that were stored after that. To recover them before retention \
+                 deletes them, run `holdfastctl restore {selection} --to DIR`"
+            ),
+        )
+    };
+    let is_recent = |at: UnixMillis| now.saturating_sub(at) < DAY_MS;
+    let mut concerns = Vec::new();
+    for (record, at) in lineage.branches().filter(|(_, at)| is_recent(*at)) {
+        if let Some(discarded) = record.discarded {
+            let cause = format!("timeline {} forked at {}", record.timeline, record.fork);
+            concerns.push(concern(at, cause, format!("{name} --timeline {discarded}")));
+        }
     }
+    let is_earlier = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence) < source.generation();
+    if let Some((Inheritance { fork, discarded }, at)) =
+        lineage.inheritance().filter(|(_, at)| is_recent(*at))
+        && let Some(base) = newest_base(view, name, is_earlier)?
+    {
+        let cause = format!(
+            "the cluster has abandoned timeline {discarded} for a history that differs from {fork} on"
+        );
+        concerns.push(concern(
+            at,
+            cause,
+            format!("{name}@{} --latest --timeline {discarded}", base.id),
+        ));
+    }
+    Ok(concerns)
 }
 
 /// The result for a source whose newest snapshot predates a reset of its journal.
@@ -327,6 +367,7 @@ fn evaluate_from(
             .and_then(|journal| journal.refused.clone())
             .map(|file| (file.name, file.at)),
         server: server.clone(),
+        lineage: lineage_of(view, &source.source, source.generation())?,
     };
     let backup = BaseBackup {
         first: wal.first,
@@ -360,10 +401,9 @@ fn base_before_fork(
     server: &ServerState,
     fork: Segment,
 ) -> Result<Option<Snapshot>> {
-    let history = server
-        .histories
-        .iter()
-        .find(|history| history.timeline() == fork.timeline());
+    let recorded = lineage_of(view, &source.source, source.generation())?.history(fork.timeline());
+    let history =
+        (recorded.iter().chain(&server.histories)).find(|history| history.timeline() == fork.timeline());
     let leads_to_fork = |wal: &WalRange| {
         Segment::parse(&wal.last, fork.size()).is_ok_and(|last| match history {
             Some(history) if wal.stop_lsn > 0 => history.holds_until(last.timeline(), Lsn(wal.stop_lsn)),

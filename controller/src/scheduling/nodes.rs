@@ -1,7 +1,10 @@
 //! Derives the role and readiness of each member of a PostgreSQL source from its agents' reports.
 
 use crate::{
-    catalog::{CatalogView, Queries as _, model::Source},
+    catalog::{
+        CatalogView, Queries as _,
+        model::{Source, TestTimeline},
+    },
     error::Result,
     fleet::{Fleet, queue_of},
 };
@@ -16,6 +19,8 @@ const OBSERVATION_AGE_MAX_MS: u64 = 60_000;
 pub(crate) struct Observed {
     /// Whether its follower writes the journal.
     pub is_streaming: bool,
+    /// The position up to which its stream is stored.
+    pub stored_position: u64,
     /// Absent without streaming, and if the agent is too old to report it.
     pub node: Option<v1::DatabaseNode>,
     pub queue: Option<v1::Queue>,
@@ -31,6 +36,7 @@ impl Observed {
         let failed = follower.filter(|follower| follower.state == "failed");
         Self {
             is_streaming: follower.is_some_and(|follower| follower.state == "streaming"),
+            stored_position: follower.map_or(0, |follower| follower.offset),
             node: follower.and_then(|follower| follower.node.clone()),
             queue: queue_of(report.as_ref(), agent, source).cloned(),
             failure: failed.and_then(|follower| follower.problems.first().cloned()),
@@ -46,6 +52,15 @@ impl Observed {
             (None, Some(_)) => node_role::STANDBY,
             (None, None) => node_role::UNKNOWN,
         }
+    }
+
+    /// The timeline of a server whose history the journal has not accepted.
+    pub fn unfollowed_timeline(&self) -> Option<TestTimeline> {
+        let node = self.node.as_ref().filter(|node| node.is_unfollowed)?;
+        (!self.is_streaming).then_some(TestTimeline {
+            timeline: node.timeline,
+            forked_at: node.forked_at,
+        })
     }
 
     /// Whether this is a standby that receives the WAL of `primary`, and has replayed all but its last seconds.

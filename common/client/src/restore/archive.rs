@@ -3,6 +3,7 @@
 //! Each `journal reset` closes the current *generation* of the journal and starts a new one. The *stream tail* is the
 //! newest WAL, which the controllers have not stored in a journal page yet.
 
+use super::RecoveryOptions;
 use crate::{
     address::{Address, At},
     cluster::Cluster,
@@ -12,17 +13,55 @@ use crate::{
     notice::Notice,
     rows::SnapshotRow,
 };
-use holdfast_core::{Generation, Result, StreamRange, UnixMillis};
-use holdfast_driver_postgres::restore::RecoveryTarget;
+use holdfast_core::{Generation, Result, SourceRef, StreamRange, UnixMillis, fault::conflict};
+use holdfast_driver_postgres::restore::{Lineage, RecoveryTarget, TargetTimeline};
+use holdfast_proto::{node_role, v1};
 use holdfast_restore::{StreamTail, read_tail};
+use std::sync::Arc;
 
-/// Selects the journal generation for an address and a recovery target, and returns its listing, its number and its
-/// stream tail. A snapshot can only be combined with the WAL of its own generation.
-pub(super) async fn journal(
+/// The WAL of one generation of a journal.
+pub(super) struct Archive {
+    pub listing: Journal,
+    pub generation: Generation,
+    pub tail: Arc<StreamTail>,
+}
+
+impl Archive {
+    async fn list(cluster: &Cluster, source: &SourceRef, generation: Generation) -> Result<Self> {
+        // The stream tail is read first, because its frames may move into a journal page during the listing.
+        let mut tail = read_tail(cluster.connection.clone(), source, Some(generation)).await?;
+        let mut listing = journal::journal(cluster, source, Some(generation)).await?;
+        // Keep only WAL. The journal may also hold the streams of other source kinds.
+        tail.frames.retain(|frame| frame.range.stream.is_timeline());
+        listing.files.retain(|file| {
+            StreamRange::from_entry_name(&file.name).is_none_or(|range| range.stream.is_timeline())
+        });
+        Ok(Self {
+            listing,
+            generation,
+            tail: Arc::new(tail),
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.listing.files.is_empty() && self.tail.frames.is_empty()
+    }
+
+    fn continues_predecessor(&self) -> bool {
+        let files = (self.listing.files.iter()).map(|file| (file.name.as_str(), file.kept_millis));
+        Lineage::new(files).inheritance().is_some()
+    }
+}
+
+/// Selects the journal generation for an address and a recovery target. Returns it, and the later generations that
+/// continue its history.
+pub(super) async fn select(
     cluster: &Cluster,
     address: &Address,
-    target: Option<&RecoveryTarget>,
-) -> Result<(Journal, Generation, StreamTail)> {
+    options: &RecoveryOptions,
+) -> Result<(Archive, Vec<Archive>)> {
+    let target = options.target()?;
+    let target = target.as_ref();
     let source = &address.source;
     let summary = journal::journal_summary(cluster, source).await?;
     let current = Generation(summary.current_generation);
@@ -45,14 +84,7 @@ pub(super) async fn journal(
     };
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
 
-    // The stream tail is read first, because its frames may move into a journal page during the listing.
-    let mut tail = read_tail(cluster.connection.clone(), source, Some(generation)).await?;
-    let mut journal = journal::journal(cluster, source, Some(generation)).await?;
-    // Keep only WAL. The journal may also hold the streams of other source kinds.
-    tail.frames.retain(|frame| frame.range.stream.is_timeline());
-    journal.files.retain(|file| {
-        StreamRange::from_entry_name(&file.name).is_none_or(|range| range.stream.is_timeline())
-    });
+    let archive = Archive::list(cluster, source, generation).await?;
 
     // Warn about commits that the restore cannot recover.
     let ends_with_backup = match target {
@@ -61,9 +93,20 @@ pub(super) async fn journal(
     };
     // No WAL after the backup is replayed, so the warnings below do not apply.
     if ends_with_backup {
-        return Ok((journal, generation, tail));
+        return Ok((archive, Vec::new()));
     }
-    if generation != current {
+    let follows_survivor = options
+        .timeline
+        .is_none_or(|timeline| timeline == TargetTimeline::Latest);
+    let mut later = Vec::new();
+    for next in (generation.0 + 1..=current.0).take_while(|_| follows_survivor) {
+        let next = Archive::list(cluster, source, Generation(next)).await?;
+        if !next.continues_predecessor() {
+            break;
+        }
+        later.push(next);
+    }
+    if later.last().unwrap_or(&archive).generation != current {
         cluster.notices.warn(format!(
             "the journal of {source} was reset after this backup; WAL archived after the reset is not \
              recovered"
@@ -81,14 +124,18 @@ pub(super) async fn journal(
                 .notices
                 .warn(format!("WAL was refused from {since} until the reset at {until}"));
         }
-    } else if let Some(recoverable) = summary.recoverable {
+    } else if let Some(recoverable) = summary.recoverable.filter(|_| later.is_empty()) {
+        let is_latest = deadline.is_none() && target.is_none_or(|target| *target == RecoveryTarget::Latest);
+        if is_latest && follows_survivor && !options.accept_loss && !options.standby {
+            refuse_unfollowed_primary(&recoverable)?;
+        }
         // `recoverable` describes how far the archive reaches. It has a `remedy` only if the archive has a problem.
-        if journal.files.is_empty() && tail.frames.is_empty() {
+        if archive.is_empty() {
             cluster.notices.warn(format!(
                 "no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
             ));
         } else if !recoverable.remedy.is_empty()
-            && deadline.is_none_or(|deadline| deadline > recoverable.until)
+            && (recoverable.reason == node_role::TWO_PRIMARIES || deadline.is_none_or(|deadline| deadline > recoverable.until))
             // A position may be before the problem or on another timeline. The plan checks the WAL up to it.
             && !matches!(target, Some(RecoveryTarget::Lsn(_)))
         {
@@ -99,7 +146,23 @@ pub(super) async fn journal(
             )));
         }
     }
-    Ok((journal, generation, tail))
+    Ok((archive, later))
+}
+
+/// Refuses the latest state while it may be on a server whose commits the journal does not receive.
+fn refuse_unfollowed_primary(recoverable: &v1::Recoverable) -> Result<()> {
+    let v1::Recoverable {
+        source,
+        reason,
+        text,
+        remedy,
+        ..
+    } = recoverable;
+    if [node_role::PROMOTED, node_role::TWO_PRIMARIES].contains(&reason.as_str()) {
+        let hint = format!("{remedy}; to restore without that server's commits, add --accept-loss");
+        return Err(conflict(format!("{source} is {text}")).with_hint(hint));
+    }
+    Ok(())
 }
 
 /// The time by which the snapshot must have finished: the earlier of the target's time and the address's time.

@@ -4,7 +4,11 @@
 //! is read from the source's journal and from its stream tail, the newest WAL that only the controllers hold. WAL in an
 //! agent's *spool* is not uploaded yet, and so cannot be replayed.
 
-use super::{RecoveryOptions, expired::ExpiredWal};
+use super::{
+    RecoveryOptions,
+    archive::{self, Archive},
+    expired::ExpiredWal,
+};
 use crate::{
     Notices,
     address::{Address, At},
@@ -78,17 +82,16 @@ pub async fn choose_to(
 ) -> Result<Chosen> {
     let opener = Opener::new(cluster).await?;
     // List the available WAL. A restore of single files replays none.
-    let (listing, generation, stream_tail) = if is_full_restore {
-        let (listing, generation, stream_tail) =
-            super::archive::journal(cluster, address, options.target()?.as_ref()).await?;
-        (Some(listing), Some(generation), Arc::new(stream_tail))
+    let (archive, later) = if is_full_restore {
+        let (archive, later) = archive::select(cluster, address, options).await?;
+        (Some(archive), later)
     } else {
-        (None, None, Arc::default())
+        (None, Vec::new())
     };
-    let pending_spools = listing.as_ref().and_then(crate::journal::Journal::open_tail);
-    let expired = listing.as_ref().and_then(ExpiredWal::of);
-    let file_rows = listing.map(|listing| listing.files).unwrap_or_default();
-    let has_wal = !file_rows.is_empty() || !stream_tail.frames.is_empty();
+    let pending_spools = archive.as_ref().and_then(|archive| archive.listing.open_tail());
+    let expired = (archive.as_ref()).and_then(|archive| ExpiredWal::of(&archive.listing));
+    let archive = archive.filter(|archive| !archive.is_empty());
+    let has_wal = archive.is_some();
 
     // Determine the recovery target. Without one, only a snapshot is restored.
     let target = match options.target()? {
@@ -115,7 +118,7 @@ pub async fn choose_to(
     {
         check_unarchived_wal(&cluster.notices, &address.source, spools, &target, options)?;
     }
-    if !has_wal {
+    let Some(archive) = archive else {
         return Err(not_found(format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
         )
         .with_hint(format!(
@@ -123,17 +126,24 @@ pub async fn choose_to(
              source, set archive_command to: holdfast-agent wal push --source {} %p",
             address.source.source
         )));
-    }
+    };
 
     // Select the base. The journal is opened with the keys of that snapshot.
     let recovery = options.recovery(target)?;
-    let files = journal_files(file_rows);
     let journal_for = |snapshot: &Snapshot| {
-        let roots = GrpcJournalRoots::new(cluster.connection.clone(), Arc::clone(snapshot.reader().keys()));
-        let reader = snapshot.reader().clone();
-        Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
-            .with_tail(Arc::clone(&stream_tail), None)
+        let open = |archive: &Archive| {
+            let roots =
+                GrpcJournalRoots::new(cluster.connection.clone(), Arc::clone(snapshot.reader().keys()));
+            let (files, reader) = (
+                journal_files(archive.listing.files.clone()),
+                snapshot.reader().clone(),
+            );
+            Journal::new(address.source.clone(), files, Arc::new(roots), reader)
+                .with_tail(Arc::clone(&archive.tail), None)
+        };
+        open(&archive).with_successors(later.iter().map(open))
     };
+    let generation = archive.generation;
     let (snapshot, journal) = select_base(
         cluster,
         &opener,
@@ -222,7 +232,7 @@ async fn select_base(
     address: &Address,
     purpose: Purpose,
     recovery: &Recovery,
-    generation: Option<Generation>,
+    generation: Generation,
     journal_for: impl Fn(&Snapshot) -> Journal,
 ) -> Result<(Snapshot, Journal)> {
     if let At::Snapshot(_) = address.at {
@@ -243,7 +253,7 @@ async fn select_base(
     }
     let of_generation = all
         .into_iter()
-        .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
+        .filter(|row| Generation::of_snapshot(row.sequence) == generation)
         .filter(|row| row.is_visible());
     let (before_target, after_target): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
         of_generation.partition(|row| finished_in_time(row, address, target));
@@ -270,7 +280,7 @@ async fn select_base(
     // Plan again until the chosen base ends before the target and is in the history of the target timeline.
     let mut skipped = Vec::new();
     // The journal and the target timeline's history are loaded once, with the first candidate.
-    let mut journal_and_history: Option<(Journal, Option<TimelineHistory>)> = None;
+    let mut route: Option<(RecoverTo, Option<TimelineHistory>)> = None;
     while let [index, ref older @ ..] = planner::plan(&facts, Request::new(rule, None)).bases[..] {
         let row = &before_target[index];
         facts[index].is_excluded = true;
@@ -281,15 +291,19 @@ async fn select_base(
         if !precedes(&backup, target) {
             continue;
         }
-        let (journal, history) = match &journal_and_history {
-            Some(journal_and_history) => journal_and_history,
+        let (recover_to, history) = match &route {
+            Some((recover_to, _)) if recover_to.discards(&backup) => continue,
+            Some(route) => route,
             None => {
                 let recover_to = RecoverTo {
                     recovery: recovery.clone(),
                     journal: journal_for(&snapshot),
                 };
+                if recover_to.discards(&backup) {
+                    continue;
+                }
                 let history = followed(&recover_to, &backup).await?;
-                journal_and_history.insert((recover_to.journal, history))
+                &*route.insert((recover_to, history))
             }
         };
         if let Some(history) = history {
@@ -308,7 +322,7 @@ async fn select_base(
         let has_alternative = facts[..index]
             .iter()
             .any(|newer| !newer.is_excluded && newer.candidate.is_usable(rule));
-        if has_alternative && !facts[index].candidate.gap && has_gap(recovery, journal, &backup).await {
+        if has_alternative && !facts[index].candidate.gap && has_gap(recover_to, &backup).await {
             facts[index].is_excluded = false;
             facts[index..]
                 .iter_mut()
@@ -320,6 +334,7 @@ async fn select_base(
         }
         let is_valid_base = |other: &Backup| {
             precedes(other, target)
+                && !recover_to.discards(other)
                 && match history {
                     Some(history) => other.is_on(history),
                     None => other.manifest.timeline == backup.manifest.timeline,
@@ -341,21 +356,17 @@ async fn select_base(
             purpose,
             &cluster.notices,
         );
-        return Ok((base, journal.clone()));
+        return Ok((base, recover_to.journal.clone()));
     }
-    if let Some((_, Some(history))) = &journal_and_history {
+    if let Some((_, Some(history))) = &route {
         warn_skipped(&cluster.notices, skipped, history);
     }
     Err(no_base_fault(&address.source, &after_target))
 }
 
 /// Whether WAL is missing between a backup and the target. The restore itself reports any other problem.
-async fn has_gap(recovery: &Recovery, journal: &Journal, backup: &Backup) -> bool {
-    let recover_to = RecoverTo {
-        recovery: recovery.clone(),
-        journal: journal.clone(),
-    };
-    let path = find_recovery_path(&recover_to, backup).await;
+async fn has_gap(recover_to: &RecoverTo, backup: &Backup) -> bool {
+    let path = find_recovery_path(recover_to, backup).await;
     path.is_err_and(|error| matches!(error.downcast(), Some(PostgresError::WalMissing { .. })))
 }
 

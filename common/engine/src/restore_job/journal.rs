@@ -34,6 +34,39 @@ pub async fn journal(source: &SourceRef, opened: &OpenSnapshot, keys: &Arc<Vault
     .await
 }
 
+/// As [`journal`], with the generations that follow it.
+pub async fn with_successors(
+    source: &SourceRef,
+    opened: &OpenSnapshot,
+    keys: &Arc<VaultKeys>,
+) -> Result<Journal> {
+    let OpenSnapshot {
+        snapshot,
+        connections,
+        store,
+    } = opened;
+    let first = journal(source, opened, keys).await?;
+    let mut later = Vec::new();
+    let own = Generation::of_snapshot(snapshot.root().clear.sequence);
+    for generation in std::iter::successors(own.next(), |generation| generation.next()) {
+        let reader = snapshot.reader().clone();
+        let next = list(
+            source,
+            Some(generation),
+            connections,
+            store.as_ref(),
+            reader,
+            keys,
+        )
+        .await?;
+        if next.files().is_empty() {
+            break;
+        }
+        later.push(next);
+    }
+    Ok(first.with_successors(later))
+}
+
 /// Loads the journal to which the source currently archives.
 pub async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
     let (connections, keys) = (context.connect_data().await?, &context.state.keys_for(source));

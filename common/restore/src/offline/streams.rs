@@ -73,12 +73,37 @@ impl OfflineRepository {
         Ok(has_tails)
     }
 
+    /// The generations that follow a journal, up to the first one of which no page was read.
+    pub(super) fn journals_after(&self, id: &TailId) -> Vec<TailId> {
+        let later = (id.generation + 1..).map(|generation| TailId {
+            generation,
+            ..id.clone()
+        });
+        later.take_while(|id| !self.pages_in(id).is_empty()).collect()
+    }
+
+    /// Reads the stream tails of those generations.
+    pub(super) async fn read_later_tails(&mut self, id: &TailId) -> Result<()> {
+        let own = self.tail.take();
+        self.later_tails.clear();
+        for later in self.journals_after(id) {
+            self.read_tail(later).await?;
+            self.later_tails.extend(self.tail.take());
+        }
+        self.tail = own;
+        Ok(())
+    }
+
     /// Builds a journal from the pages and the tail that were read.
     pub(super) fn journal_with(&self, id: &TailId, reader: ChunkReader) -> Journal {
-        let pages = self.pages_in(id);
-        let files = files_of(pages.iter().copied());
-        let roots = pages.into_iter().map(|page| (page.clear.snapshot, page.clone()));
-        let tail = self.tail.as_ref().filter(|(owner, _)| owner == id);
+        let files = files_of(self.pages_in(id));
+        let pages = self.pages.values().filter(|page| {
+            let owner = journal_of(page);
+            (owner.vault, &owner.source) == (id.vault, &id.source) && owner.generation <= id.generation
+        });
+        let roots = pages.map(|page| (page.clear.snapshot, page.clone()));
+        let mut tails = self.tail.iter().chain(&self.later_tails);
+        let tail = tails.find(|(owner, _)| owner == id);
         let tail = tail.map(|(_, tail)| Arc::clone(tail)).unwrap_or_default();
         Journal::new(
             id.source.clone(),

@@ -67,6 +67,7 @@ pub struct Journal {
     derived: Option<Arc<dyn DerivedFiles>>,
     tail: Arc<StreamTail>,
     expired: Option<ExpiredRanges>,
+    successor: Option<Arc<Self>>,
     roots: Arc<dyn JournalRoots>,
     reader: ChunkReader,
     page_cache: Arc<parking_lot::Mutex<BTreeMap<SnapshotId, Snapshot>>>,
@@ -94,6 +95,7 @@ impl Journal {
             derived: None,
             tail: Arc::default(),
             expired: None,
+            successor: None,
             roots,
             reader,
             page_cache: Arc::default(),
@@ -106,6 +108,36 @@ impl Journal {
     pub fn with_tail(mut self, tail: Arc<StreamTail>, expired: Option<ExpiredRanges>) -> Self {
         (self.tail, self.expired) = (tail, expired);
         self
+    }
+
+    /// Adds the following generations, oldest first. Their roots must include the pages of all earlier ones.
+    #[must_use]
+    pub fn with_successors(mut self, later: impl IntoIterator<Item = Self>) -> Self {
+        let mut later = later.into_iter();
+        self.successor = later
+            .next()
+            .map(|next| Arc::new(next.with_successors(Vec::from_iter(later))));
+        self
+    }
+
+    /// The following generations, oldest first, as far as they were added.
+    pub fn successors(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(self.successor.as_deref(), |journal| journal.successor.as_deref())
+    }
+
+    /// Returns this generation without its successors, and with the selected files of the one before it.
+    #[must_use]
+    pub fn inheriting(&self, earlier: &Self, is_inherited: impl Fn(&str) -> bool) -> Self {
+        let merge = |own: &BTreeMap<String, JournalFile>, earlier: &BTreeMap<String, JournalFile>| {
+            let all = earlier.iter().filter(|(name, _)| is_inherited(name)).chain(own);
+            Arc::new(all.map(|(name, file)| (name.clone(), *file)).collect())
+        };
+        Self {
+            files: merge(&self.files, &earlier.files),
+            range_entries: merge(&self.range_entries, &earlier.range_entries),
+            successor: None,
+            ..self.clone()
+        }
     }
 
     /// Adds derived files. `files` is the listing that includes them.

@@ -64,6 +64,7 @@ pub use holdfast_job::wal::{Lsn, SystemId, TimelineId};
 pub use quote::setting as quote_setting;
 pub use replay::{
     last_part::{LastPart, partial_end},
+    lineage::{BranchRecord, Inheritance, Lineage, RECORD_PREFIX},
     live_timeline::{KnownTimeline, LiveTimeline, RivalTimelines, TimelineActivity, live_timeline},
     plan::{BackupRange, WalPlan, plan_wal},
     recoverable::{ArchiveState, ArchivedFile, BaseBackup, Limit, Recoverable, ServerState, recoverable},

@@ -8,6 +8,7 @@ use crate::{
     command::Reply,
     keys,
     kv::Read,
+    level,
     model::{
         ConfirmedPrimary, MemberAction, MemberChange, NewRoots, NodeIdentity, PolicyChange, SharedKeys,
         Source, SourceSpec, Streaming,
@@ -59,8 +60,16 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange
         MemberAction::Remove => false,
         MemberAction::SetPrimary { timeline } => {
             let (agent, timeline) = (agent.clone(), *timeline);
-            source.nodes.confirmed = Some(ConfirmedPrimary { agent, timeline });
+            let is_dated = level::in_force(&*cx.txn)? >= level::OUTCOMES;
+            let at = if is_dated { cx.now } else { 0 };
+            source.nodes.tests.remove(&agent);
+            source.nodes.confirmed = Some(ConfirmedPrimary { agent, timeline, at });
             source.is_served_by(&change.agent)
+        }
+        MemberAction::SetTest(timeline) => {
+            source.nodes.tests.retain(|member, _| before.is_served_by(member));
+            source.nodes.tests.insert(agent.clone(), *timeline);
+            source.is_served_by(agent)
         }
     };
     cx.txn.put(keys::source(name), &source)?;
@@ -73,8 +82,9 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange
             Some(spec) => set_members_of_spec(cx, &source, SourceSpec { members, ..spec })?,
             None => {
                 // Earlier versions registered the source of a standby without streaming.
-                let adds_stream =
-                    before.agents().count() == 1 && before.streaming().is_none() && source.nodes.first.is_some();
+                let adds_stream = before.agents().count() == 1
+                    && before.streaming().is_none()
+                    && source.nodes.first.is_some();
                 update_settings(cx, &source, members, adds_stream)?;
             }
         }

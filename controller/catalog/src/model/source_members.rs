@@ -1,8 +1,9 @@
 //! Records of the hosts that share a source, because their servers belong to one replicated cluster.
 
-use super::Agent;
-use holdfast_core::{Name, SourceRef, VaultId};
+use super::{Agent, is_zero};
+use holdfast_core::{Name, SourceRef, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// What is known about the nodes of a source's cluster, besides its `members` setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +15,9 @@ pub struct ClusterNodes {
     pub applicants: Vec<Name>,
     /// The server that an administrator has declared to be the primary.
     pub confirmed: Option<ConfirmedPrimary>,
+    /// The members whose servers an administrator has declared to be tests, each with the timeline of that test.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tests: BTreeMap<Name, TestTimeline>,
 }
 
 impl ClusterNodes {
@@ -38,6 +42,16 @@ pub struct NodeIdentity {
 pub struct ConfirmedPrimary {
     pub agent: Name,
     pub timeline: u32,
+    /// When it was declared; 0 below cluster level 18. A later failover ends the declaration.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub at: UnixMillis,
+}
+
+/// The timeline of a second primary. A declaration does not apply to another promotion of the same server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TestTimeline {
+    pub timeline: u32,
+    pub forked_at: u64,
 }
 
 /// The keys of a source's vault, encrypted to a member that belongs to another vault.
@@ -79,6 +93,8 @@ pub enum MemberAction {
     Remove,
     /// An administrator declares the host's server to be the primary.
     SetPrimary { timeline: u32 },
+    /// An administrator declares the host's server to be a test, whose commits need no backup.
+    SetTest(TestTimeline),
 }
 
 impl MemberChange {
@@ -89,6 +105,7 @@ impl MemberChange {
             MemberAction::Add(_) => "source.add-member",
             MemberAction::Remove => "source.remove-member",
             MemberAction::SetPrimary { .. } => "source.set-primary",
+            MemberAction::SetTest(_) => "source.set-test",
         };
         (action, format!("{} (agent {})", self.source, self.agent))
     }

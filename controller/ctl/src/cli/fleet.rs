@@ -23,10 +23,14 @@ pub(crate) enum AgentCommand {
     ///
     /// If the host has received the keys of the source's vault, they are rotated, which also changes the database password.
     RemoveMember(MemberArgs),
-    /// Make a source follow a server that was promoted while the former primary was running.
+    /// Make a source follow a second primary.
     ///
-    /// Such a server counts as a test copy. Afterwards, the former primary is not backed up until it becomes a standby.
+    /// The server that was followed until now is not backed up until it becomes a standby.
     SetPrimary(MemberArgs),
+    /// Declare that a second primary is a test, whose commits need no backup.
+    ///
+    /// The source is then no longer at risk because of it. This applies only to that server's current timeline.
+    SetTest(MemberArgs),
 }
 
 #[derive(Debug, Args)]

@@ -335,4 +335,5 @@ registration_service! {
     list_own_sources: ListOwnSourcesRequest -> ListOwnSourcesResponse;
     find_cluster: FindClusterRequest -> FindClusterResponse;
     join_cluster: JoinClusterRequest -> JoinClusterResponse;
+    replace_history: ReplaceHistoryRequest -> ReplaceHistoryResponse;
 }

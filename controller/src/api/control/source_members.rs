@@ -4,18 +4,20 @@ use super::{Control, name_of};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
+        access::AccessQueries as _,
         apply::CONCURRENT_ROTATION,
         model::{MemberAction, MemberChange, NodeIdentity, SharedKeys, Source},
         paged,
         registration::{RegistrationChange, RegistrationQueries as _},
     },
     error::{Error, Result},
+    replay::lineage_of,
     scheduling::{Observed, members_of},
     storage::key_epoch,
     wire::{Convert as _, id, invalid},
 };
 use holdfast_core::{Name, SourceRef, limits};
-use holdfast_proto::{node_role, v1};
+use holdfast_proto::v1;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -127,10 +129,15 @@ impl Control {
         }
         let nodes = &source.nodes;
         let first = nodes.first.clone().unwrap_or_default();
-        let confirmed = nodes
-            .confirmed
-            .as_ref()
-            .filter(|confirmed| confirmed.agent == *caller);
+        let lineage = lineage_of(view, &source.source, source.generation())?;
+        let taken_over_at = lineage.newest().map_or(0, |(_, at)| at);
+        let confirmed = (nodes.confirmed.as_ref()).filter(|confirmed| {
+            confirmed.agent == *caller && (confirmed.at == 0 || confirmed.at > taken_over_at)
+        });
+        let mut observed = source
+            .agents()
+            .map(|agent| Observed::of(&source.source, agent, &*self.fleet));
+        let primary = observed.find(|member| member.is_streaming);
         Ok(v1::ClusterSource {
             source: source.source.to_string(),
             vault: view
@@ -144,7 +151,34 @@ impl Control {
             forked_at: first.forked_at,
             upstream: first.upstream,
             confirmed_timeline: confirmed.map_or(0, |confirmed| confirmed.timeline),
+            generation: source.generation().0,
+            stored_position: primary.map_or(0, |primary| primary.stored_position),
         })
+    }
+
+    pub(super) async fn replace_history(
+        &self,
+        agent: &Name,
+        request: v1::ReplaceHistoryRequest,
+    ) -> Result<v1::ReplaceHistoryResponse> {
+        let (name, view) = (parse_source(&request.source)?, self.catalog.read().await?);
+        let source =
+            (view.source(&name)?).filter(|source| source.is_served_by(agent) && source.agents().count() > 1);
+        let source = source
+            .ok_or_else(|| Error::denied(format!("agent {agent} is not one of several members of {name}")))?;
+        if view.requires_approval()? {
+            return Err(Error::conflict(format!(
+                "the server's history contradicts the journal, and resets need an approval; if it is the correct server, run \
+                 `holdfastctl journal reset {name}`"
+            )));
+        }
+        if source.generation().0 == request.generation {
+            let command = Command::ResetJournal { source: name };
+            self.catalog
+                .propose(Actor::Agent(agent.clone()), None, command)
+                .await?;
+        }
+        Ok(v1::ReplaceHistoryResponse {})
     }
 
     pub(super) async fn join_cluster(
@@ -203,20 +237,22 @@ impl Control {
                 }))
             }
             ("remove", None) => MemberAction::Remove,
-            ("set-primary", None) => match Observed::of(&source, &agent, &*self.fleet).node {
-                Some(node) if node.role == node_role::COPY => MemberAction::SetPrimary {
-                    timeline: node.timeline,
-                },
-                _ => {
+            (action @ ("set-primary" | "set-test"), None) => {
+                let Some(timeline) = Observed::of(&source, &agent, &*self.fleet).unfollowed_timeline() else {
                     return Err(Error::conflict(format!(
-                        "agent {agent} reports no promoted copy of {source}; to return to a primary on an earlier \
-                         timeline, stop the other one and run: holdfastctl journal reset {source}"
+                        "agent {agent} reports no second primary of {source}; see `holdfastctl check {source}`"
                     )));
+                };
+                match action {
+                    "set-test" => MemberAction::SetTest(timeline),
+                    _ => MemberAction::SetPrimary {
+                        timeline: timeline.timeline,
+                    },
                 }
-            },
+            }
             _ => {
                 return Err(invalid(
-                    "the action must be add, remove or set-primary, and only add has keys",
+                    "the action must be add, remove, set-primary or set-test, and only add has keys",
                 ));
             }
         };

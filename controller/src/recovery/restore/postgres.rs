@@ -10,6 +10,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
+    replay::lineage_of,
 };
 use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, timestamp};
 use holdfast_postgres::{
@@ -219,6 +220,8 @@ pub(super) fn recoverable_from(
                 at: file.at,
             })
             .collect(),
+        lineage: lineage_of(view, &snapshot.source, Generation::of_snapshot(snapshot.sequence))?
+            .before_rollbacks_after(until),
         ..ArchiveState::default()
     };
     let backup = BaseBackup {

@@ -1,6 +1,7 @@
 //! A replicated cluster as one source: its set-up with `protect`, its failovers and its rebuild.
 
 mod failovers;
+mod histories;
 mod hosts;
 mod ledger;
 mod patroni;

@@ -69,8 +69,8 @@ pub use wal::{
 
 pub use holdfast_core::Generation;
 pub use holdfast_postgres::{
-    Lsn, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment, ServerRole, TargetAction,
-    TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
+    Lineage, Lsn, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment, ServerRole,
+    TargetAction, TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
 };
 
 use holdfast_restore::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop};

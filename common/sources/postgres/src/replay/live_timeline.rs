@@ -1,11 +1,12 @@
 //! Chooses the timeline that was live at a recovery target.
 //!
-//! PostgreSQL treats the highest timeline number as "latest". That is wrong if a standby was promoted for a test while
+//! The [`Lineage`] decides among streamed timelines. Pushed WAL has no such record, because any server can archive.
+//! PostgreSQL then treats the highest timeline number as "latest". That is wrong if a standby was promoted for a test while
 //! production kept running, or if the target time precedes that timeline. Here a timeline supersedes the older ones
 //! only if they committed nothing after it began. Otherwise they ran concurrently and the operator must choose, unless
 //! one has clearly ended. An older timeline that ran concurrently with a candidate is called its *rival*.
 
-use crate::{Commit, RecoveryTarget, TimelineHistory, TimelineId};
+use crate::{Commit, Lineage, RecoveryTarget, TimelineHistory, TimelineId};
 use holdfast_core::UnixMillis;
 
 /// A timeline counts as ended if another one still commits this long after its last archived file. The period exceeds
@@ -56,6 +57,7 @@ pub struct RivalTimelines {
 /// The two competing timelines, if only the operator can choose between them.
 pub fn live_timeline(
     timelines: &[KnownTimeline],
+    lineage: &Lineage,
     target: &RecoveryTarget,
     activity: &mut impl TimelineActivity,
 ) -> Result<Option<LiveTimeline>, RivalTimelines> {
@@ -63,6 +65,9 @@ pub fn live_timeline(
         RecoveryTarget::Time(target_time) => UnixMillis::try_from(target_time.as_millisecond()).unwrap_or(0),
         _ => UnixMillis::MAX,
     };
+    if let Some(live) = recorded(timelines, lineage, target_time, activity) {
+        return Ok(Some(live));
+    }
     let (mut passed_over, mut after_target) = (Vec::new(), Vec::new());
     let mut rest = timelines;
     // Try each timeline as the candidate, newest first.
@@ -129,6 +134,34 @@ pub fn live_timeline(
         return Ok(Some(LiveTimeline { history, passed_over }));
     }
     Ok(None)
+}
+
+/// Returns the surviving timeline, if the lineage determines it.
+fn recorded(
+    timelines: &[KnownTimeline],
+    lineage: &Lineage,
+    target_time: UnixMillis,
+    activity: &mut impl TimelineActivity,
+) -> Option<LiveTimeline> {
+    let ids = timelines.iter().map(|known| known.history.timeline());
+    let id = lineage.surviving(ids, |id| activity.began_at(id) > target_time)?;
+    let history = &timelines
+        .iter()
+        .find(|known| known.history.timeline() == id)?
+        .history;
+    let backup = timelines.iter().find(|known| known.backup_at.is_some())?;
+    let replayed = (lineage.branches().map(|(record, _)| record))
+        .filter(|record| record.timeline > backup.history.timeline() && record.timeline <= id);
+    let passed_over = replayed
+        .filter_map(|record| record.discarded)
+        .filter(|discarded| {
+            (activity.last_commit(*discarded))
+                .is_some_and(|last| last.at <= target_time && !history.holds(*discarded, last.lsn))
+        });
+    Some(LiveTimeline {
+        history: history.clone(),
+        passed_over: passed_over.collect(),
+    })
 }
 
 /// Returns the older timelines that competed with `candidate`, each with its last commit. Such a timeline has commits
@@ -220,7 +253,7 @@ mod tests {
                 backup_at,
             });
         }
-        match live_timeline(&known, target, &mut rows).map(Option::unwrap) {
+        match live_timeline(&known, &Lineage::default(), target, &mut rows).map(Option::unwrap) {
             Ok(live) => live
                 .passed_over
                 .iter()

@@ -8,13 +8,17 @@
 //! that leads from the snapshot's backup to the end of the live timeline.
 
 use crate::{
+    replay::lineage::Lineage,
     segment::{Segment, SegmentSize},
     streaming::streamed::{StreamedWal, segment_size_of},
     wal::history::TimelineHistory,
 };
 use holdfast_core::UnixMillis;
 use holdfast_job::wal::{Lsn, TimelineId};
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 /// A server with working archiving sends its first file within this time after a backup.
 const FIRST_FILE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
@@ -75,6 +79,8 @@ pub struct ArchiveState {
     pub server: ServerState,
     /// The streamed WAL, in range entries and in the stream tail.
     pub streamed: StreamedWal,
+    /// The record of the streamed timelines.
+    pub lineage: Lineage,
 }
 
 /// The reason why WAL replay cannot go further.
@@ -144,6 +150,8 @@ pub struct Recoverable {
     pub until: UnixMillis,
     /// Why recovery cannot go further.
     pub limit: Limit,
+    /// The timeline that it follows.
+    pub timeline: TimelineId,
     /// Two timelines that both received WAL after they diverged, the older one first.
     pub split: Option<(TimelineId, TimelineId)>,
 }
@@ -173,7 +181,11 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     let timelines = Timelines::new(archive, backup);
     let parse = |name: &str| Segment::parse(name, timelines.size).ok();
     let (backup_first, backup_last) = (parse(&backup.first)?, parse(&backup.last)?);
-    let live = timelines.live_timeline(backup_last, backup.finished_at);
+    let recorded = archive.lineage.branches().map(|(record, _)| record.timeline);
+    let known = timelines.arrival_periods.keys().copied().chain(recorded);
+    let known = BTreeSet::from_iter(known.chain([backup_last.timeline()]));
+    let live = (archive.lineage.surviving(known.into_iter(), |_| false))
+        .unwrap_or_else(|| timelines.live_timeline(backup_last, backup.finished_at));
     let server = &archive.server;
     // Parses a segment name, but only if replay from the backup along the live timeline reads that segment.
     let parse_on_path = |name: &str| {
@@ -269,7 +281,12 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         (None, None) => unknown_timeline_segment.map_or(Limit::EndOfArchive, Limit::Gap),
     };
     let split = timelines.find_concurrent(backup.finished_at.min(now.saturating_sub(SPLIT_REPORT_MS)));
-    Some(Recoverable { until, limit, split })
+    Some(Recoverable {
+        until,
+        limit,
+        timeline: live,
+        split,
+    })
 }
 
 /// When the first and the last segment of a timeline arrived.
@@ -279,7 +296,7 @@ struct ArrivalPeriod {
 }
 
 /// The finished and streamed segments of an archive, by timeline.
-struct Timelines<'a> {
+struct Timelines {
     size: SegmentSize,
     /// When each segment arrived, by timeline and segment number.
     arrivals: BTreeMap<(TimelineId, u64), UnixMillis>,
@@ -288,11 +305,12 @@ struct Timelines<'a> {
     arrival_periods: BTreeMap<TimelineId, ArrivalPeriod>,
     /// Where the streamed bytes of each unfinished segment end.
     unfinished: BTreeMap<(TimelineId, u64), Lsn>,
-    histories: &'a [TimelineHistory],
+    /// The recorded histories, followed by the reported ones.
+    histories: Vec<TimelineHistory>,
 }
 
-impl<'a> Timelines<'a> {
-    fn new(archive: &'a ArchiveState, backup: &BaseBackup) -> Self {
+impl Timelines {
+    fn new(archive: &ArchiveState, backup: &BaseBackup) -> Self {
         // Streamed positions can be mapped to segments only with the real segment size. Derive it from the backup,
         // because no finished segment may be archived yet.
         let size = if archive.streamed.is_empty() {
@@ -307,7 +325,10 @@ impl<'a> Timelines<'a> {
             arrivals: BTreeMap::new(),
             written: BTreeMap::new(),
             arrival_periods: BTreeMap::new(),
-            histories: &archive.server.histories,
+            histories: (archive.lineage.branches())
+                .filter_map(|(record, _)| archive.lineage.history(record.timeline))
+                .chain(archive.server.histories.iter().cloned())
+                .collect(),
         };
         for file in &archive.files {
             let Ok(segment) = SegmentSize::new(file.len).and_then(|size| Segment::parse(&file.name, size))
@@ -384,7 +405,7 @@ impl<'a> Timelines<'a> {
         (number > self.start_segment(newer)).then_some(at)
     }
 
-    /// Returns the newest timeline that no older one has outlived. A timeline is outlived if, after its last segment
+    /// For pushed WAL, returns the newest timeline that no older one has outlived. A timeline is outlived if, after its last segment
     /// arrived, an older timeline archived WAL or finished the backup beyond the fork. `backup` is the backup's last
     /// segment.
     fn live_timeline(&self, backup: Segment, finished_at: UnixMillis) -> TimelineId {

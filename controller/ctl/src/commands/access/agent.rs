@@ -16,6 +16,7 @@ pub(crate) async fn run(cluster: &Cluster, command: AgentCommand) -> Result<()> 
         AgentCommand::AddMember(args) => return source_members::add(cluster, &args).await,
         AgentCommand::RemoveMember(args) => return source_members::remove(cluster, &args).await,
         AgentCommand::SetPrimary(args) => return source_members::set_primary(cluster, &args).await,
+        AgentCommand::SetTest(args) => return source_members::set_test(cluster, &args).await,
     };
     let name = &args.name;
     set_permission(cluster, name, allow, &[]).await?;

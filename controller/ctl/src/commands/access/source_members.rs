@@ -1,4 +1,4 @@
-//! `agent add-member`, `agent remove-member` and `agent set-primary`: the hosts that share a PostgreSQL source.
+//! `agent add-member`, `remove-member`, `set-primary` and `set-test`: the hosts that share a PostgreSQL source.
 
 use super::key::{open_vault, replace_key, share_keys};
 use crate::{
@@ -119,6 +119,18 @@ pub(super) async fn set_primary(cluster: &Cluster, args: &MemberArgs) -> Result<
             )
         },
     )
+}
+
+pub(super) async fn set_test(cluster: &Cluster, args: &MemberArgs) -> Result<()> {
+    let MemberArgs {
+        source,
+        agent,
+        output,
+    } = args;
+    change(cluster, source, agent.as_str(), "set-test").await?;
+    output::report_as(&json!({"source": source, "test": agent}), output.output, || {
+        format!("the server on {agent} is a test, and its commits are not backed up\n")
+    })
 }
 
 async fn change(cluster: &Cluster, source: &SourceRef, agent: &str, action: &str) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Failovers of a Patroni cluster under writes, also while Holdfast is down or frozen.
 
 use super::{
-    hosts::{Hosts, SLOTS, UNFINISHED},
+    hosts::{Hosts, SLOT_IS_CURRENT, UNFINISHED},
     ledger::{DIGEST, Ledger, Mark},
     patroni::{NAMES, Patroni, psql},
 };
@@ -10,9 +10,7 @@ use holdfast_integration::{
     seed::{self, Rng},
     wait,
 };
-use jiff::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use std::{fs, time::Instant};
 
 const SOURCE: &str = "db1/postgres";
@@ -90,15 +88,15 @@ fn protect(patroni: &Patroni) -> Hosts {
     hosts
 }
 
-/// Waits until the source is protected, every node is ready, and no standby has a slot of the agents.
+/// Waits until the source is protected, every node is ready, and the slot of each standby is current.
 fn await_ready(patroni: &Patroni, hosts: &Hosts) {
     patroni.await_healthy();
     let leader = NAMES[patroni.leader()];
     hosts.await_protected(SOURCE, leader);
     for node in patroni.nodes.iter().filter(|node| node.name != leader) {
         hosts.await_node(node.name, "ready", true);
-        wait::until("the slot to be dropped", || {
-            node.query(SLOTS).filter(|count| count == "0")
+        wait::until("the slot to advance", || {
+            node.query(SLOT_IS_CURRENT).filter(|is_current| is_current == "t")
         });
     }
     assert_eq!(hosts.sources(), [SOURCE]);
@@ -145,15 +143,7 @@ fn replace_host(patroni: &mut Patroni, hosts: &mut Hosts, index: usize) {
 
 /// Returns the commits whose times are in the gaps that the journal reports.
 fn commits_in_gaps(hosts: &Hosts, ledger: &Ledger) -> Vec<Mark> {
-    let journal = hosts
-        .ctl(&format!("describe journal {SOURCE} -o json"))
-        .ok()
-        .json();
-    let time = |value: &Value| value.as_str().unwrap().parse::<Timestamp>().unwrap();
-    let gaps: Vec<_> = (journal["periods"].as_array().unwrap().iter())
-        .filter(|period| period["state"] == "gap")
-        .map(|period| time(&period["from"])..=time(&period["to"]))
-        .collect();
+    let gaps = hosts.gaps(SOURCE);
     let mut marks = ledger.marks();
     marks.retain(|mark| gaps.iter().any(|gap| gap.contains(&mark.at)));
     marks
@@ -234,14 +224,14 @@ fn every_failover_completes_and_every_recoverable_time_is_exact() {
             unstored.extend(commits.iter().map(|mark| mark.id));
         }
 
-        // A commit that reached neither a standby nor Holdfast before a crash has left no trace.
+        // A commit that did not reach the new primary is not part of the surviving history.
         let rows = psql(
             &patroni.connection(),
             &[&format!("SELECT id FROM ledger WHERE id >= {}", start.id)],
         )
         .unwrap();
         let lost = (start.id..end.id).filter(|id| rows.lines().all(|row| row != id.to_string()));
-        unstored.extend(lost.filter(|_| outage.is_some() || event == Event::HostLoss));
+        unstored.extend(lost);
         let mut marks = ledger.marks();
         marks.retain(|mark| (first.id..=end.id).contains(&mark.id) && !unstored.contains(&mark.id));
         // The longest pause between two commits is the failover.

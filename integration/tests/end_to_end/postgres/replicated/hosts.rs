@@ -11,6 +11,7 @@ use serde_json::Value;
 use std::{
     collections::BTreeMap,
     fs,
+    ops::RangeInclusive,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
@@ -18,6 +19,9 @@ use std::{
 /// The exit code of a set-up that needs a step on another host.
 pub(super) const UNFINISHED: i32 = PARTIAL;
 pub(super) const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'holdfast%'";
+/// Whether a standby has the agent's slot, and it retains at most two segments.
+pub(super) const SLOT_IS_CURRENT: &str = "SELECT count(*) = 1 FROM pg_replication_slots WHERE slot_name LIKE 'holdfast%' \
+    AND pg_last_wal_replay_lsn() - restart_lsn <= 2 * pg_size_bytes(current_setting('wal_segment_size'))";
 
 pub(super) struct Hosts {
     pub agents: BTreeMap<String, Process>,
@@ -162,6 +166,19 @@ impl Hosts {
                 stream["source"] == source && stream["agent"] == agent && until > Some(now)
             }) && states.all(|source| source["state"] == "protected")
         });
+    }
+
+    /// The periods that a source's journal reports as gaps.
+    pub fn gaps(&self, source: &str) -> Vec<RangeInclusive<jiff::Timestamp>> {
+        let journal = self
+            .ctl(&format!("describe journal {source} -o json"))
+            .ok()
+            .json();
+        let time = |value: &Value| value.as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+        (journal["periods"].as_array().unwrap().iter())
+            .filter(|period| period["state"] == "gap")
+            .map(|period| time(&period["from"])..=time(&period["to"]))
+            .collect()
     }
 
     /// Takes a backup, and returns the agent that took it.

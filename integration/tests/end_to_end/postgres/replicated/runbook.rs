@@ -1,7 +1,7 @@
 //! Runs the commands of the Patroni runbook on two nodes.
 
 use super::{
-    hosts::{Hosts, SLOTS, UNFINISHED},
+    hosts::{Hosts, SLOT_IS_CURRENT, UNFINISHED},
     ledger::{DIGEST, Ledger},
     patroni::{Node, Patroni},
 };
@@ -143,8 +143,10 @@ fn patroni_is_protected_switched_over_without_holdfast_and_rebuilt_twice() {
     hosts.await_protected(SOURCE, "db2");
     hosts.await_node("db1", "ready", true);
     let _ = run(&hosts, &mut patroni.nodes[0], "check", "").unwrap().ok();
-    wait::until("the slot to be dropped", || {
-        patroni.nodes[0].query(SLOTS).filter(|count| count == "0")
+    wait::until("the slot to advance", || {
+        patroni.nodes[0]
+            .query(SLOT_IS_CURRENT)
+            .filter(|is_current| is_current == "t")
     });
 
     // The rebuilds keep a setting that is newer than the backup.

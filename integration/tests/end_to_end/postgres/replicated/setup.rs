@@ -1,6 +1,6 @@
 //! `protect postgres` on the nodes of a cluster that has no failover manager.
 
-use super::hosts::{Hosts, SLOTS, UNFINISHED};
+use super::hosts::{Hosts, SLOT_IS_CURRENT, SLOTS, UNFINISHED};
 use holdfast_integration::{
     harness::{
         Server,
@@ -10,11 +10,11 @@ use holdfast_integration::{
 };
 use std::{fs, io::Write as _, path::Path};
 
-const SOURCE: &str = "db1/postgres";
-const NOTES: &str = "SELECT string_agg(note, ' ' ORDER BY id) FROM notes";
+pub(super) const SOURCE: &str = "db1/postgres";
+pub(super) const NOTES: &str = "SELECT string_agg(note, ' ' ORDER BY id) FROM notes";
 const ROLES: &str = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%'";
 
-fn append(server: &Server, file: &str, text: &str) {
+pub(super) fn append(server: &Server, file: &str, text: &str) {
     let mut file = fs::File::options()
         .append(true)
         .open(server.data().join(file))
@@ -23,7 +23,7 @@ fn append(server: &Server, file: &str, text: &str) {
 }
 
 /// Starts a primary that admits no role but `postgres`.
-fn primary(base: &Path) -> Server {
+pub(super) fn primary(base: &Path) -> Server {
     let mut server = Server::init_small(base, "db1");
     let rules = "local all postgres trust\nlocal replication postgres trust\n";
     fs::write(server.data().join("pg_hba.conf"), rules).unwrap();
@@ -32,7 +32,7 @@ fn primary(base: &Path) -> Server {
     server
 }
 
-fn standby(primary: &Server, name: &str) -> Server {
+pub(super) fn standby(primary: &Server, name: &str) -> Server {
     let mut server = primary.standby(primary.data().parent().unwrap(), name);
     server.set_option(&format!("cluster_name={name}"));
     server.start();
@@ -43,16 +43,16 @@ fn standby(primary: &Server, name: &str) -> Server {
     server
 }
 
-fn await_true(server: &Server, query: &str) {
+pub(super) fn await_true(server: &Server, query: &str) {
     wait::until(query, || (server.query(query) == "t").then_some(()));
 }
 
-fn note(server: &Server, text: &str) {
+pub(super) fn note(server: &Server, text: &str) {
     server.execute(&format!("INSERT INTO notes (note) VALUES ('{text}')"));
 }
 
 /// Starts a stopped server as a standby.
-fn follow(server: &mut Server, primary: &Server) {
+pub(super) fn follow(server: &mut Server, primary: &Server) {
     let setting = format!(
         "primary_conninfo = 'host={} user=postgres'",
         primary.socket_dir().display()
@@ -70,7 +70,7 @@ fn detach(server: &mut Server) {
     server.start();
 }
 
-fn switch(from: &mut Server, to: &Server) {
+pub(super) fn switch(from: &mut Server, to: &Server) {
     from.stop();
     to.execute("SELECT pg_promote()");
     follow(from, to);
@@ -135,7 +135,7 @@ fn a_host_with_its_own_backups_is_approved_receives_new_keys_and_leaves() {
         "before after"
     );
     let _ = hosts.ctl(&test_restore).ok();
-    await_true(&db1, &format!("SELECT ({SLOTS}) = 0"));
+    await_true(&db1, SLOT_IS_CURRENT);
     // The member's own sources stay in its own vault.
     assert_eq!(hosts.back_up("db2/files"), "db2");
     let refusal = hosts.ctl("verify db2/files --test-restore --agent db1 --wait");
@@ -239,7 +239,21 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
     note(&db2, "test");
     note(&db1, "real");
     hosts.await_node("db2", "role", "copy");
-    let _ = hosts.ctl("status --check").expect_code(FINDINGS);
+    let status = hosts.ctl("status --check").expect_code(FINDINGS).text();
+    let refusal = hosts
+        .try_query_copy(SOURCE, NOTES)
+        .unwrap_err()
+        .expect_code(CONFLICT);
+    assert!(
+        refusal.stderr.contains("db2, which is a second primary"),
+        "{refusal:?}"
+    );
+    assert_eq!(
+        hosts.query_copy(&format!("{SOURCE} --accept-loss"), NOTES),
+        "real"
+    );
+    hosts.follow_advice(&status[status.find("holdfastctl agent set-test").expect(&status)..]);
+    let _ = hosts.ctl("status --check").ok();
     assert_eq!(hosts.back_up(SOURCE), "db1");
     let _ = hosts
         .ctl(&format!("backup run {SOURCE} --agent db2"))
@@ -286,10 +300,13 @@ fn a_promotion_is_reported_until_its_wal_is_stored() {
     let mut hosts = protect_pair(&db1, &db2);
     hosts.await_node("db2", "ready", true);
     // Without a free slot, the state after the promotion lasts until the test ends it.
+    hosts.agents.remove("db2");
+    await_true(&db2, &format!("SELECT ({SLOTS}) = 0"));
     db2.execute(
         "SELECT pg_create_physical_replication_slot('filler_' || n) FROM generate_series(1, \
          current_setting('max_replication_slots')::int - (SELECT count(*)::int FROM pg_replication_slots)) n",
     );
+    hosts.start_agent("db2");
     hosts.agents.remove("db1");
     db1.stop();
     db2.execute("SELECT pg_promote()");

@@ -370,12 +370,8 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     let _ = fixture.cluster.backup(SOURCE).ok();
     let mut standby = fixture.server.standby(fixture.base.path(), "standby");
     standby.start();
-    // Leave a stale slot, as a former primary would have.
-    standby.execute(&format!(
-        "SELECT pg_create_physical_replication_slot('{SLOT}', true)"
-    ));
     add_member(&mut fixture, &standby);
-    wait_for_no_slot(&standby);
+    wait_for(&standby, "count(*) = 1 FROM pg_replication_slots");
     insert_word(&fixture.server, "a");
     wait_for(&standby, "count(*) = 1 FROM t");
     standby.set("primary_conninfo", "");
@@ -389,11 +385,10 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     standby.execute("SELECT pg_promote()");
     insert_word(&standby, "b");
     // The old primary is still running, so an administrator must confirm the new one.
-    wait::until("the promoted server to be reported as a copy", || {
-        (fixture.cluster.ctl(["agent", "set-primary", SOURCE, "db2"]).code == 0).then_some(())
-    });
+    wait_for_status(&fixture, "db2, which is a second primary");
+    let _ = fixture.cluster.ctl(["agent", "set-primary", SOURCE, "db2"]).ok();
     standby.wait_streamed();
-    wait_for_no_slot(&fixture.server);
+    wait_for_status(&fixture, "db1, which is a second primary");
     assert_nothing_confirmed(&fixture.server);
     fixture.server.stop();
     fixture.cluster.kill_agent("db2");
@@ -401,7 +396,10 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
         (!fixture.cluster.is_connected("db2")).then_some(())
     });
     fixture.cluster.start_agent("db2", None);
-    wait_for_status(&fixture, "restore a copy with --timeline 1");
+    wait_for_status(
+        &fixture,
+        &format!("holdfastctl restore {SOURCE} --timeline 1 --to DIR"),
+    );
 
     let new_segment = switch_segment(&standby);
     insert_word(&standby, "c");

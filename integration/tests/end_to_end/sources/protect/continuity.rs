@@ -1,7 +1,10 @@
 //! Sources whose data moves, is upgraded, is paused or ends, and what their verdicts and restores say afterwards.
 
 use super::{Host, postgres::selector};
-use crate::sources::{redis::assert_reports, verdicts::{recover, state_of}};
+use crate::sources::{
+    redis::assert_reports,
+    verdicts::{recover, state_of},
+};
 use holdfast_integration::harness::{
     Output, Server,
     exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
@@ -166,14 +169,22 @@ fn a_new_unlogged_table_remains_a_risk_after_a_restart_of_the_agent() {
     }
     server.wait_streamed();
     host.agent.kill();
-    wait::until("the agent to disconnect", || (!host.cluster.is_connected("db1")).then_some(()));
+    wait::until("the agent to disconnect", || {
+        (!host.cluster.is_connected("db1")).then_some(())
+    });
     host.agent = Host::start_agent(&host.cluster, "db1");
-    let is_reported = || host.ctl("status").text().contains("unlogged tables of database postgres");
+    let is_reported = || {
+        host.ctl("status")
+            .text()
+            .contains("unlogged tables of database postgres")
+    };
     wait::until("the report", || is_reported().then_some(()));
     assert_eq!(host.state_of("db1/postgres"), "at-risk");
     assert_eq!(host.cluster.snapshots("db1/postgres").len(), 1);
     server.execute("DROP TABLE cache");
-    wait::until("protection", || (host.state_of("db1/postgres") == "protected").then_some(()));
+    wait::until("protection", || {
+        (host.state_of("db1/postgres") == "protected").then_some(())
+    });
 }
 
 #[test]

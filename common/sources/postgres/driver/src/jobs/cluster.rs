@@ -18,8 +18,8 @@ use holdfast_engine::{
     job_context::{JobContext, Phase, failed},
     restore::{describe_problems, privileges_finding},
     restore_job::{
-        OpenSnapshot, allowed_targets, check_target, completed_result, journal::journal, open, options,
-        restore_stats, snapshot_id, track_progress,
+        OpenSnapshot, allowed_targets, check_target, completed_result, journal::with_successors, open,
+        options, restore_stats, snapshot_id, track_progress,
     },
 };
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
@@ -150,7 +150,7 @@ pub async fn build_request(
     let recover_to = match recovery {
         Some(recovery_spec) => Some(RecoverTo {
             recovery: recovery_target::recovery(recovery_spec, recovery_target::action(action)?, !exclusive)?,
-            journal: journal(source, opened, &context.state.keys_for(source)).await?,
+            journal: with_successors(source, opened, &context.state.keys_for(source)).await?,
         }),
         None => None,
     };

@@ -111,10 +111,10 @@ pub(super) fn run_deferring(
     deferral: &Deferral,
     early: Option<&mut EarlyStart>,
 ) -> Result<PostgresReport> {
-    let segment_size = backup.manifest.wal_segment_size;
     let request = &Request {
         recover_to: (request.recover_to.as_ref())
-            .map(|recover_to| recover_to.with_streamed_segments(segment_size)),
+            .map(|recover_to| recover_to.assembled_for(backup))
+            .transpose()?,
         ..request.clone()
     };
     let (plan, relocated_map) = plan_targets(snapshot, backup, request)?;

@@ -138,6 +138,9 @@ pub enum PostgresError {
          number"
     )]
     SharedTimeline(TimelineId),
+    /// A later generation of the journal has replaced the history of the backup.
+    #[error("this backup is of a timeline that the cluster has discarded")]
+    Discarded,
     /// Two timelines have been active in parallel, and only the operator knows which one is production.
     #[error("two timelines have been active in parallel since {since}: {older} and {younger}")]
     SideBySide {
@@ -414,6 +417,9 @@ impl PostgresError {
                  --latest) follows the archive. If this backup is of the production server, run: holdfastctl \
                  journal reset SOURCE"
             }
+            Self::Discarded => {
+                "choose an earlier snapshot or, to recover the discarded timeline, add --timeline current"
+            }
             Self::SideBySide { .. } => {
                 "select the production timeline with --timeline NUMBER (the lower one if a standby was promoted \
                  for a test, the higher one if the old primary kept running after a failover), or with `timeline` in \
@@ -541,6 +547,7 @@ impl HasKind for PostgresError {
             | Self::Changed { .. }
             | Self::LinkInUse { .. }
             | Self::SharedTimeline(_)
+            | Self::Discarded
             | Self::SideBySide { .. }
             | Self::NoAccount { .. }
             | Self::Busy { .. }

@@ -6,7 +6,8 @@
 
 mod archiver;
 mod concerns;
-mod fork;
+mod leader;
+mod listing;
 mod member;
 mod password;
 mod patroni;
@@ -14,6 +15,7 @@ mod reader;
 mod receiver;
 mod retention;
 mod slot;
+mod standby_slot;
 mod store;
 mod temporary_slot;
 mod transfer;
@@ -34,7 +36,6 @@ use super::{
 };
 use crate::config::{ClusterConfig, ServerFiles, ServerSettings, cluster_of};
 use concerns::{Findings, finding, leftover_findings, settings_findings, streaming_findings};
-use fork::Fork;
 use holdfast_core::{
     ErrorKind, Fault, Result, SourceRef,
     fault::{self, Origin},
@@ -48,6 +49,7 @@ use holdfast_engine::{
 };
 use holdfast_postgres::{ServerIdentity, StandbyNames, WalWatch};
 use holdfast_proto::v1::PostgresSpec;
+use member::{Candidate, Standing};
 use parking_lot::Mutex;
 use patroni::patroni_finding;
 use retention::{Retention, Slot};
@@ -81,6 +83,7 @@ pub(crate) struct WalFollower {
     spec: PostgresSpec,
     is_synchronous: bool,
     saved_state: Mutex<SavedState>,
+    standing: Arc<Mutex<Standing>>,
     retention: Arc<Retention>,
     /// Receives all streamed WAL.
     watch: Mutex<WalWatch>,
@@ -94,8 +97,6 @@ struct SavedState {
     warnings: Vec<String>,
     problems: Vec<String>,
     retained_bytes: u64,
-    /// The last detected timeline fork, which is reported as a warning.
-    fork: Option<Fork>,
     /// Whether the journal has refused this server. No slot is created then, because it would only fill the server's
     /// disk.
     is_refused: bool,
@@ -123,6 +124,7 @@ impl WalFollower {
             spec: spec.clone(),
             is_synchronous: spec.streaming == "sync",
             saved_state: Mutex::default(),
+            standing: Arc::default(),
             retention: Arc::default(),
             watch: Mutex::default(),
             unlogged: UnloggedTables::default(),
@@ -139,7 +141,6 @@ impl WalFollower {
         // A failure is repeated and reported below.
         let _ = password::renew(context, section).await;
         let mut run = self.prepare(context)?;
-        self.saved_state.lock().fork = Fork::load(&context.dir);
         run.update_report();
         let host = run.hosts.follow().await?;
         run.settings = host.section.settings_for(&self.spec)?;
@@ -148,6 +149,7 @@ impl WalFollower {
                 context.clone(),
                 run.settings.clone(),
                 self.has_members(),
+                Arc::clone(&self.standing),
             ));
         }
         if self.is_synchronous {
@@ -156,11 +158,15 @@ impl WalFollower {
         let work = async {
             let view = run.wait_for_primary(host).await?;
             run.track_slot(host).await;
-            let wal_dir = view.data_directory.as_ref().map(|dir| dir.join("pg_wal"));
-            let guard = tokio::spawn(run.slot().guard(context.clone(), wal_dir, self.is_synchronous));
-            self.saved_state.lock().guard = Some(AbortOnDropHandle::new(guard));
+            run.guard_slot(&view);
             let report = || run.update_report();
-            let unlogged = (self.unlogged).watch(&context.dir, &run.settings, &self.watch, self.has_members(), report);
+            let unlogged = (self.unlogged).watch(
+                &context.dir,
+                &run.settings,
+                &self.watch,
+                self.has_members(),
+                report,
+            );
             tokio::select! {
                 () = run.monitor() => Err(unavailable("the replication slot is being replaced")),
                 () = self.retention.releasing.notified() => Err(unavailable(
@@ -225,19 +231,35 @@ impl WalFollower {
 }
 
 impl FollowerRun<'_> {
-    /// Waits until the server is a primary, because only a primary is streamed. If a former primary has become a
-    /// standby, its slot is dropped, because it would retain WAL forever.
+    /// Waits until the server is a primary, because only a primary is streamed. The standby of a source without members
+    /// loses its slot, which would retain WAL forever.
     async fn wait_for_primary(&self, host: &PhysicalHost) -> Result<ServerView> {
-        let mut last_reached = Instant::now();
+        let (mut last_reached, mut is_guarded) = (Instant::now(), false);
         loop {
             match ServerView::query_with_fallback(&self.settings, &self.slot_name).await {
                 Ok(view) if view.is_standby => {
-                    if view.slot_state != SlotState::Missing {
+                    let mut found = Findings::default();
+                    if self.follower.has_members() {
+                        if !std::mem::replace(&mut is_guarded, true) {
+                            self.guard_slot(&view);
+                        }
+                        if let Err(error) = standby_slot::maintain(self.context, &self.slot(), &view).await {
+                            let why = format!(
+                                "a failover could leave a gap, because it cannot be kept on this standby: {error}"
+                            );
+                            let what = format!("slot {}", self.slot_name);
+                            found.warnings.push(finding(
+                                &what,
+                                why,
+                                "check max_replication_slots and max_wal_senders",
+                            ));
+                        }
+                    } else if view.slot_state != SlotState::Missing {
                         self.slot().release().await?;
                         self.track_slot(host).await;
                     }
                     self.follower.unlogged.clear();
-                    self.record_findings(Findings::default(), 0);
+                    self.record_findings(found, 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
                     last_reached = Instant::now();
@@ -275,6 +297,15 @@ impl FollowerRun<'_> {
             self.hosts.track_slot(host).await;
             self.update_report();
         }
+    }
+
+    /// Starts the task that drops the slot before it fills the disk. It outlives the run.
+    fn guard_slot(&self, view: &ServerView) {
+        let wal_dir = view.data_directory.as_ref().map(|dir| dir.join("pg_wal"));
+        let guard = self
+            .slot()
+            .guard(self.context.clone(), wal_dir, self.follower.is_synchronous);
+        self.follower.saved_state.lock().guard = Some(AbortOnDropHandle::new(tokio::spawn(guard)));
     }
 
     fn slot(&self) -> Slot {
@@ -352,10 +383,9 @@ impl FollowerRun<'_> {
 
     /// Copies the saved findings into the follower's report.
     fn update_report(&self) {
-        let (state, now) = (self.follower.saved_state.lock(), self.context.now());
-        let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
+        let state = self.follower.saved_state.lock();
         self.context.report(|report| {
-            report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
+            report.warnings.clone_from(&state.warnings);
             report.problems = [state.problems.clone(), self.follower.unlogged.problems()].concat();
             report.retained_bytes = state.retained_bytes;
             self.hosts.report(report);
@@ -397,14 +427,21 @@ impl FollowerRun<'_> {
         } else {
             Some(slot.ensure(&mut connection, view, holder).await?)
         };
-        // A synchronous stream is taken over at once: commits wait for it, and it fences the former primary.
-        if self.follower.has_members() && !self.follower.is_synchronous {
-            member::await_turn(self.context, &history).await?;
-        }
+        let candidate = Candidate {
+            context: self.context,
+            section: self.follower.section(self.context)?,
+            history: &history,
+            standing: &self.follower.standing,
+            is_synchronous,
+        };
+        let succession = match self.follower.has_members() {
+            true => candidate.await_turn().await?,
+            false => None,
+        };
         let (writer, resume) = self.open_journal(&identity, view.slot_state).await?;
         // If `protect` ran on a standby first, the existing snapshots are older than the stream.
         if resume.is_none()
-            && self.follower.has_members()
+            && (self.follower.has_members() || identity.timeline.get() > 1)
             && self.settings.get_user() == Some(&self.slot_name)
         {
             self.context.request_backup();
@@ -433,6 +470,8 @@ impl FollowerRun<'_> {
             resume,
             identity,
             history,
+            lineage: listing::lineage(self.context).await?,
+            succession,
             segment_size: view.segment_size,
             wal_dir: data_dir.map(|dir| dir.join("pg_wal")),
             watch: &self.follower.watch,
@@ -440,19 +479,16 @@ impl FollowerRun<'_> {
             files,
         };
         transfer.complete_journal().await?;
-        // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
-        // detected.
-        if let Some(text) = transfer.fork_warning() {
-            tracing::warn!(source = %self.context.source, "{text}");
-            let fork = Fork {
-                at: self.context.now(),
-                text,
-            };
-            fork.save(&self.context.dir)?;
-            self.follower.saved_state.lock().fork = Some(fork);
-            self.update_report();
+        let result = transfer.run(connection).await;
+        // The WAL of an ancestor differs from the stored timeline of its number, which the next run may replace.
+        if result
+            .as_ref()
+            .is_err_and(|error| error.kind == ErrorKind::Conflict)
+        {
+            let stored = transfer.lineage.newest().map(|(record, _)| record.timeline);
+            self.follower.standing.lock().diverged = stored.filter(|stored| *stored < identity.timeline);
         }
-        transfer.run(connection).await
+        result
     }
 
     /// Opens the journal's writer. A server on a later timeline has been promoted, and takes the journal over from a

@@ -121,7 +121,7 @@ impl SegmentSet {
 
 /// Finds the recovery path through the archive, without restoring anything.
 pub async fn find_recovery_path(to: &RecoverTo, backup: &Backup) -> Result<RecoveryPath> {
-    let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
+    let to = to.assembled_for(backup)?;
     let (reader, backup) = (to.journal.reader().clone(), backup.clone());
     reader
         .blocking(move |opener| find(opener, &backup, &to, None, &AtomicBool::new(false)))
@@ -134,9 +134,7 @@ pub async fn covered_until(to: &RecoverTo, backup: &Backup) -> Result<Option<Uni
     let (None, Some(last)) = (path.complete_at, path.reaches) else {
         return Ok(path.complete_at);
     };
-    let journal = to
-        .with_streamed_segments(backup.manifest.wal_segment_size)
-        .journal;
+    let journal = to.assembled_for(backup)?.journal;
     let reader = journal.reader().clone();
     reader
         .blocking(move |_| {
@@ -144,7 +142,7 @@ pub async fn covered_until(to: &RecoverTo, backup: &Backup) -> Result<Option<Uni
                 journal: &journal,
                 old_wal: None,
             }
-            .written_at(last)
+            .complete_at(last)
         })
         .await
 }
@@ -255,17 +253,9 @@ pub(crate) fn find(
         .copied()
         .filter(is_only_in_old_wal)
         .collect();
-    let failover = streamed::failover_note(&plan, &available, recover_to);
-    let missing = check_reachable(
-        &plan,
-        recover_to,
-        wal,
-        lookup,
-        manifest.stop_lsn,
-        failover.is_some(),
-    )?;
+    let missing = check_reachable(&plan, recover_to, wal, lookup, manifest.stop_lsn)?;
     if let TargetLocation::NotFound(last) = lookup.location {
-        notes.push(failover.unwrap_or_else(|| open_end_note(last)));
+        notes.push(open_end_note(last));
     }
     if recover_to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
         notes.push(Note {
@@ -476,7 +466,6 @@ fn check_reachable(
     wal: WalSource<'_>,
     lookup: TargetLookup,
     end_of_backup: Lsn,
-    is_in_failover: bool,
 ) -> Result<Option<String>> {
     let target = &recover_to.recovery.target;
     let missing = || format_missing(&plan.missing, plan);
@@ -499,7 +488,7 @@ fn check_reachable(
     // The WAL covers only the time until its last segment was written. Use that time and not the time of archiving,
     // which may be much later.
     let written_at = match (target_time, plan.reaches) {
-        (Some(_), Some(last_segment)) => wal.written_at(last_segment)?,
+        (Some(_), Some(last_segment)) => wal.complete_at(last_segment)?,
         _ => None,
     };
     if !plan.is_whole() {
@@ -527,7 +516,7 @@ fn check_reachable(
         };
     }
     // A target time after the end of the WAL is refused. `None` is less than any time, so other kinds of target pass.
-    if target_time > written_at && !is_in_failover {
+    if target_time > written_at {
         let newest = written_at.and_then(holdfast_core::timestamp);
         return Err(PostgresError::NotThatFar { newest }.into());
     }

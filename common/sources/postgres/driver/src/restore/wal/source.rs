@@ -4,7 +4,7 @@
 use super::old_wal::OldWal;
 use crate::restore::WalJournal as _;
 use holdfast_core::UnixMillis;
-use holdfast_postgres::{Segment, WalFile};
+use holdfast_postgres::{Segment, UNARCHIVED_SEGMENTS_MAX, WalFile};
 use holdfast_restore::{BlobOpener, RestoreError, Result, read::journal::Journal};
 use std::io::{self, Write};
 
@@ -42,8 +42,18 @@ impl WalSource<'_> {
         }
     }
 
+    /// The time up to which the WAL that ends in `last` has every commit. A stream that is behind the server dates its
+    /// segments earlier than the files before them.
+    pub(super) fn complete_at(&self, last: Segment) -> Result<Option<UnixMillis>> {
+        let numbers = last.number().saturating_sub(UNARCHIVED_SEGMENTS_MAX + 1)..last.number();
+        let earlier = numbers.filter_map(|number| Segment::new(last.timeline(), number, last.size()));
+        // The recovery reports a damaged segment if it needs it.
+        let earlier = earlier.filter_map(|segment| self.written_at(segment).ok()?).max();
+        Ok(self.written_at(last)?.map(|at| at.max(earlier.unwrap_or(0))))
+    }
+
     /// When the segment was last written to. After an archiving backlog, that is long before it was archived.
-    pub(super) fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
+    fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
         let written_at = match (self.local(segment), self.archived(segment)) {
             (None, Some(name)) => self.journal.written_at(&name)?,
             _ => self.archived_or_modified_at(segment),

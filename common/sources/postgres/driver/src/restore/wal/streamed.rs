@@ -4,24 +4,8 @@
 use super::available_wal::AvailableWal;
 use crate::restore::{Note, RecoverTo, WalJournal as _, error::PostgresError};
 use holdfast_core::{Code, UnixMillis};
-use holdfast_postgres::{
-    LastPart, Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentRun, SegmentSize, WalFile, WalPlan,
-};
+use holdfast_postgres::{LastPart, Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentRun, WalPlan};
 use holdfast_restore::{Result, TailState, read::journal::Journal};
-
-/// A longer pause between the streams of two timelines may have been an outage of Holdfast, during which the former
-/// primary kept committing.
-const FAILOVER_MAX_MS: UnixMillis = 2 * 60 * 1000;
-
-impl RecoverTo {
-    /// The same recovery, with the streamed segments among the journal's files.
-    pub(crate) fn with_streamed_segments(&self, size: SegmentSize) -> Self {
-        Self {
-            recovery: self.recovery.clone(),
-            journal: self.journal.with_streamed_segments(size),
-        }
-    }
-}
 
 /// Adjusts a plan that leads to the end of the WAL. If the plan has a gap, the streamed beginning of the first missing
 /// segment can still be replayed. If it has none but the stream continued beyond its end, the WAL in between is
@@ -73,35 +57,6 @@ pub(super) fn complete_at(
     let is_reached = recover_to.recovery.target == RecoveryTarget::Latest
         && known_end(plan, available) == Some(stream_end);
     is_reached.then_some(complete_until)
-}
-
-/// A note if the target time lies between the crash of a streamed primary and the promotion of a standby that lacked its
-/// last commits. The state at that time is the end of the plan's timeline.
-pub(super) fn failover_note(
-    plan: &WalPlan,
-    available: &AvailableWal,
-    recover_to: &RecoverTo,
-) -> Option<Note> {
-    let (RecoveryTarget::Time(target), journal) = (&recover_to.recovery.target, &recover_to.journal) else {
-        return None;
-    };
-    let target = UnixMillis::try_from(target.as_millisecond()).ok()?;
-    let (_, ended_at) = journal.added_wal().end(plan.timeline)?;
-    let successor = available.histories.keys().find(|timeline| {
-        let history = journal.files().get(&WalFile::History(**timeline).to_string());
-        **timeline > plan.timeline
-            && journal.added_wal().end(**timeline).is_some()
-            && history.is_some_and(|file| {
-                (target..ended_at.saturating_add(FAILOVER_MAX_MS)).contains(&file.kept_at)
-            })
-    })?;
-    (target > ended_at).then(|| Note { code: Code::Problem,
-        text: format!(
-            "the target time is within a failover, so this recovery ends with the last stored commit of timeline {}",
-            plan.timeline
-        ),
-        next: format!("for the state with which the cluster continued, use --timeline {successor}"),
-    })
 }
 
 /// A warning if the newest streamed WAL may be missing.

@@ -1,7 +1,7 @@
 //! Collects what the archive records about each timeline, so that [`live_timeline`] can choose the one that a recovery
 //! follows.
 
-use super::{available_wal::AvailableWal, source::WalSource};
+use super::{available_wal::AvailableWal, generations::lineage_of, source::WalSource};
 use crate::restore::{Backup, Note, RecoverTo, error::PostgresError};
 use holdfast_core::{Code, ErrorKind, HasKind as _, UnixMillis, exact_time};
 use holdfast_postgres::{
@@ -23,7 +23,7 @@ const FIRST_SEARCHED_MAX: usize = 4;
 /// # Errors
 /// `Conflict` if two timelines were active concurrently; errors from reading the archive.
 pub async fn followed(recover_to: &RecoverTo, backup: &Backup) -> Result<Option<TimelineHistory>> {
-    let recover_to = recover_to.with_streamed_segments(backup.manifest.wal_segment_size);
+    let recover_to = recover_to.assembled_for(backup)?;
     let (reader, backup) = (recover_to.journal.reader().clone(), backup.clone());
     let find = move |opener: &mut BlobOpener| {
         let mut available =
@@ -75,7 +75,7 @@ pub(super) fn choose(
         last_commits: BTreeMap::new(),
         failure: None,
     };
-    let outcome = match live_timeline(&timelines, target, &mut commits) {
+    let outcome = match live_timeline(&timelines, &lineage_of(wal.journal), target, &mut commits) {
         Ok(None) => Ok((manifest.timeline, Vec::new())),
         Ok(Some(live)) => {
             let id = live.history.timeline();

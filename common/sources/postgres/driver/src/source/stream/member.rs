@@ -1,20 +1,26 @@
-//! The follower's duties in a replicated cluster: it reports its server's role, and decides whether a promoted server
-//! may take the journal over.
+//! The follower's duties in a replicated cluster: it reports its server's role, and decides whether a primary with another
+//! history than the journal's may take it over.
 //!
 //! A failover and a promotion for a test both start a newer timeline. They differ in that the former primary keeps
 //! running after a test. The promoted server is then marked as a *copy*, so that it cannot capture the source later,
-//! for example while the real primary restarts.
+//! for example while the real primary restarts. A former primary that returns is judged in the same way.
 
+use super::{leader::is_patroni_leader, listing};
 use crate::{
-    config::ServerSettings,
-    source::{connection::failure, node},
+    config::{ClusterConfig, ServerSettings},
+    source::{
+        connection::{failure, unavailable},
+        node,
+    },
 };
-use holdfast_core::{ErrorKind, Result, StreamRange, UnixMillis};
+use holdfast_core::{ErrorKind, Result, UnixMillis, fault};
 use holdfast_engine::follow::FollowerContext;
 use holdfast_net::durable;
-use holdfast_postgres::TimelineHistory;
+use holdfast_postgres::{Inheritance, Lineage, Lsn, TimelineHistory, TimelineId};
 use holdfast_proto::{node_role, v1::DatabaseNode};
-use std::{collections::VecDeque, time::Duration};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 /// How often the server is observed, with and without other members.
@@ -31,10 +37,45 @@ const DECISION_POLL: Duration = Duration::from_secs(1);
 const COPY_MARKER: &str = "copy";
 /// The file that records whether the server had standbys of its own while it was a standby.
 const CASCADE_MARKER: &str = "cascade";
+/// The file that holds the last [`SavedSuccession`].
+const SUCCESSION_FILE: &str = "succession.json";
 const SMALL_FILE_MAX: usize = 256;
 
+/// What the runs of a follower have learnt about its primary.
+#[derive(Default)]
+pub(super) struct Standing {
+    /// Whether it waits for its turn, or was refused.
+    pub is_unfollowed: bool,
+    /// A timeline on which its WAL has turned out to differ from the journal's.
+    pub diverged: Option<TimelineId>,
+}
+
+/// The beginning of a generation that this agent has started for its server.
+#[derive(Clone, Copy)]
+pub(super) struct Succession {
+    pub inheritance: Inheritance,
+    /// When the previous generation left the shared history.
+    pub forked_at: UnixMillis,
+}
+
+/// A [`Succession`] is saved before the journal is reset, which restarts the follower.
+#[derive(Serialize, Deserialize)]
+struct SavedSuccession {
+    generation: u64,
+    /// The server's timeline and the position at which it began.
+    server: (u32, u64),
+    fork: u64,
+    discarded: u32,
+    forked_at: UnixMillis,
+}
+
 /// Reports on the server until the run ends, and at least once.
-pub(super) async fn report(context: FollowerContext, settings: ServerSettings, has_members: bool) {
+pub(super) async fn report(
+    context: FollowerContext,
+    settings: ServerSettings,
+    has_members: bool,
+    standing: Arc<Mutex<Standing>>,
+) {
     let mut positions = VecDeque::new();
     loop {
         let observed_at = context.now();
@@ -54,8 +95,12 @@ pub(super) async fn report(context: FollowerContext, settings: ServerSettings, h
         if positions.len() > EARLIER_OBSERVATIONS {
             node.earlier_position = positions.pop_front().unwrap_or(0);
         }
-        if node.role == node_role::PRIMARY && is_marked(&context, &node) {
-            node.role = node_role::COPY.into();
+        if node.role == node_role::STANDBY {
+            *standing.lock() = Standing::default();
+        } else if node.role == node_role::PRIMARY && is_marked(&context, &node) {
+            (node.role, node.is_unfollowed) = (node_role::COPY.into(), true);
+        } else {
+            node.is_unfollowed = node.role == node_role::PRIMARY && standing.lock().is_unfollowed;
         }
         context.report_node(node.clone());
         if has_members && let Err(error) = remember_standby(&context, &settings, &node).await {
@@ -104,70 +149,175 @@ fn marker_of(node: &DatabaseNode) -> Vec<u8> {
     format!("{} {}", node.timeline, node.forked_at).into_bytes()
 }
 
-fn is_marked(context: &FollowerContext, node: &DatabaseNode) -> bool {
-    durable::read(&context.dir.join(COPY_MARKER), SMALL_FILE_MAX)
-        .is_ok_and(|marker| marker == marker_of(node))
+fn read_marker(context: &FollowerContext) -> Vec<u8> {
+    durable::read(&context.dir.join(COPY_MARKER), SMALL_FILE_MAX).unwrap_or_default()
 }
 
-/// Waits until it is clear that a primary with this history may write the journal. Fails if it is a copy.
-pub(super) async fn await_turn(context: &FollowerContext, history: &TimelineHistory) -> Result<()> {
-    let (source, agent) = (&context.source, &context.state.membership.name);
-    let mark = |text: &[u8]| durable::write(&context.dir.join(COPY_MARKER), text, durable::PRIVATE_FILE);
-    let mut noticed_at = None;
-    loop {
-        let own = DatabaseNode {
-            timeline: history.timeline().get(),
-            forked_at: node::fork_of(history),
-            ..context.node().unwrap_or_default()
-        };
-        let (journal, is_marked) = (context.journal_end().await?, is_marked(context, &own));
-        let timeline = journal.map_or(own.timeline.into(), |end| end.stream.0);
-        // The caller refuses a server whose timeline is older than the journal's.
-        if timeline > own.timeline.into() || (timeline == u64::from(own.timeline) && !is_marked) {
-            return Ok(());
-        }
-        let Some(cluster) = context.cluster_source().await? else {
-            return Ok(());
-        };
-        let others = (cluster.members.into_iter()).filter(|member| member.name != agent.as_str());
-        let evidence = Evidence {
-            others: others.map(|member| member.node).collect(),
-            is_confirmed: cluster.confirmed_timeline == own.timeline,
-            noticed_at: *noticed_at.get_or_insert(context.now()),
-            own,
-            journal,
-            is_marked,
-            had_standbys: had_standbys(context),
-        };
-        match evidence.verdict(context.now()) {
-            Verdict::Undecided => sleep(DECISION_POLL).await,
-            Verdict::Primary => return Ok(mark(b"")?),
-            Verdict::Copy => {
-                if !is_marked {
-                    mark(&marker_of(&evidence.own))?;
+fn write_marker(context: &FollowerContext, text: &[u8]) -> Result<()> {
+    if read_marker(context) != text {
+        durable::write(&context.dir.join(COPY_MARKER), text, durable::PRIVATE_FILE)?;
+    }
+    Ok(())
+}
+
+fn is_marked(context: &FollowerContext, node: &DatabaseNode) -> bool {
+    read_marker(context) == marker_of(node)
+}
+
+/// A primary that wants to write the journal.
+pub(super) struct Candidate<'a> {
+    pub context: &'a FollowerContext,
+    pub section: &'a ClusterConfig,
+    pub history: &'a TimelineHistory,
+    pub standing: &'a Mutex<Standing>,
+    pub is_synchronous: bool,
+}
+
+impl Candidate<'_> {
+    /// Waits until it is clear that the server may write the journal. Fails if it is a copy, and after it has started a new
+    /// generation.
+    pub async fn await_turn(&self) -> Result<Option<Succession>> {
+        let succession = self.decide().await?;
+        write_marker(self.context, b"")?;
+        *self.standing.lock() = Standing::default();
+        Ok(succession)
+    }
+
+    async fn decide(&self) -> Result<Option<Succession>> {
+        let (context, timeline) = (self.context, self.history.timeline());
+        let agent = &context.state.membership.name;
+        let mut noticed_at = None;
+        loop {
+            let own = DatabaseNode {
+                timeline: timeline.get(),
+                forked_at: node::fork_of(self.history),
+                ..context.node().unwrap_or_default()
+            };
+            let Some(cluster) = context.cluster_source().await? else {
+                return Ok(None);
+            };
+            let (end, lineage) = (context.journal_end().await?, listing::lineage(context).await?);
+            let recorded = lineage
+                .newest()
+                .map_or(0, |(record, _)| record.timeline.get().into());
+            let journal_timeline = end.map_or(0, |end| end.stream.0).max(recorded);
+            let marker = read_marker(context);
+            let is_marked = marker == marker_of(&own);
+            // A standby that was promoted to a timeline of which the journal already has a record has reused its number.
+            let is_promoted = !marker.is_empty() && !is_marked;
+            let suspect = self.standing.lock().diverged.or(is_promoted.then_some(timeline));
+            let replacement = lineage.replacement(self.history, suspect);
+            let succession = self.saved_succession(cluster.generation, &own);
+            let continues = match journal_timeline {
+                // After a reset, the server that was streamed before may still run.
+                0 => succession.is_some() || (cluster.generation == 0 && !is_marked),
+                // Without a record, the caller refuses a server whose timeline is older than the journal's.
+                other => {
+                    other > own.timeline.into()
+                        || (other == u64::from(own.timeline) && (!is_marked || succession.is_some()))
                 }
-                let text = format!(
-                    "the server was promoted beside a running primary or without a new timeline, so it is not backed up. If it \
-                     has replaced the primary, run `holdfastctl agent set-primary {source} {agent}`; otherwise, \
-                     make it a standby again"
-                );
-                return Err(failure(ErrorKind::Conflict, text));
+            };
+            // A synchronous stream is taken over at once: commits wait for it, and it fences the former primary.
+            if replacement.is_none() && (continues || self.is_synchronous) {
+                return Ok(succession);
+            }
+            self.standing.lock().is_unfollowed = true;
+            let others = (cluster.members.into_iter()).filter(|member| member.name != agent.as_str());
+            let evidence = Evidence {
+                others: others.map(|member| member.node).collect(),
+                is_confirmed: cluster.confirmed_timeline == own.timeline
+                    || is_patroni_leader(self.section).await,
+                noticed_at: *noticed_at.get_or_insert(context.now()),
+                own,
+                journal_timeline,
+                streamed_at: end.map_or(0, |end| end.last_time),
+                replaces_history: replacement.is_some(),
+                has_returned: u64::from(timeline.get()) < journal_timeline && !is_promoted,
+                is_marked,
+                had_standbys: had_standbys(context),
+            };
+            match (evidence.verdict(context.now()), replacement) {
+                (Verdict::Undecided, _) => sleep(DECISION_POLL).await,
+                (Verdict::Primary, None) => return Ok(succession),
+                (Verdict::Primary, Some(inheritance)) => {
+                    self.replace_history(cluster.generation, &evidence.own, &lineage, inheritance)
+                        .await?;
+                    return Err(unavailable(
+                        "the journal is starting a new generation for the server's history",
+                    ));
+                }
+                (Verdict::Copy, _) => {
+                    write_marker(context, &marker_of(&evidence.own))?;
+                    let text = format!(
+                        "the server accepts writes, but another one may be the primary, so it is not backed up. If it is the \
+                         real primary, run `holdfastctl agent set-primary {} {agent}`; otherwise, make it a standby again",
+                        context.source
+                    );
+                    return Err(failure(ErrorKind::Conflict, text));
+                }
             }
         }
     }
+
+    async fn replace_history(
+        &self,
+        generation: u64,
+        own: &DatabaseNode,
+        lineage: &Lineage,
+        inheritance: Inheritance,
+    ) -> Result<()> {
+        let mut branches = lineage.branches().rev();
+        let abandoned = branches.find(|(record, _)| record.fork <= inheritance.fork);
+        let saved = SavedSuccession {
+            generation: generation + 1,
+            server: (own.timeline, own.forked_at),
+            fork: inheritance.fork.0,
+            discarded: inheritance.discarded.get(),
+            forked_at: abandoned.or(lineage.branches().next()).map_or(0, |(_, at)| at),
+        };
+        let bytes = serde_json::to_vec(&saved).map_err(fault::internal)?;
+        durable::write(
+            &self.context.dir.join(SUCCESSION_FILE),
+            &bytes,
+            durable::PRIVATE_FILE,
+        )?;
+        tracing::warn!(source = %self.context.source, fork = %inheritance.fork, "the primary's history replaces that of the journal");
+        self.context.replace_history(generation).await
+    }
+
+    fn saved_succession(&self, generation: u64, own: &DatabaseNode) -> Option<Succession> {
+        let bytes = durable::read(&self.context.dir.join(SUCCESSION_FILE), SMALL_FILE_MAX).ok()?;
+        let saved: SavedSuccession = serde_json::from_slice(&bytes).ok()?;
+        let inheritance = Inheritance {
+            fork: Lsn(saved.fork),
+            discarded: TimelineId::new(saved.discarded)?,
+        };
+        ((saved.generation, saved.server) == (generation, (own.timeline, own.forked_at))).then_some(
+            Succession {
+                inheritance,
+                forked_at: saved.forked_at,
+            },
+        )
+    }
 }
 
-/// What a promoted server knows about its cluster.
+/// What a candidate knows about its cluster.
 #[derive(Default)]
 struct Evidence {
     own: DatabaseNode,
     /// The servers of the other members; `None` if the agent does not report.
     others: Vec<Option<DatabaseNode>>,
-    journal: Option<StreamRange>,
+    /// The timeline that was streamed last, and the time of its last record; 0 if the journal is empty.
+    journal_timeline: u64,
+    streamed_at: UnixMillis,
+    /// Whether its history contradicts the journal's.
+    replaces_history: bool,
+    /// Whether it is a former primary that was not promoted again.
+    has_returned: bool,
     is_marked: bool,
     /// Whether standbys were attached before the promotion. That they follow the server then proves nothing.
     had_standbys: bool,
-    /// Whether an administrator has declared the server to be the primary.
+    /// Whether an administrator or Patroni has declared the server to be the primary.
     is_confirmed: bool,
     /// When the agent first reached the controllers after the promotion.
     noticed_at: UnixMillis,
@@ -183,20 +333,24 @@ enum Verdict {
 impl Evidence {
     fn verdict(&self, now: UnixMillis) -> Verdict {
         let (own, nodes) = (&self.own, self.others.iter().flatten());
-        let journal_timeline = self.journal.map_or(0, |end| end.stream.0);
         let is_follower = |node: &&DatabaseNode| node.role == node_role::STANDBY && node.is_receiving;
-        // The servers that may still be on the timeline that the journal follows.
+        // The servers that may be on the timeline that the journal follows, or that may succeed it.
         let rivals = nodes.clone().filter(|node| {
-            (node.role == node_role::PRIMARY || is_follower(node))
-                && (node.timeline == 0 || u64::from(node.timeline) == journal_timeline)
-                && !node.has_timeline_of(own)
+            let timeline = u64::from(node.timeline);
+            if is_follower(node) {
+                (timeline == 0 || timeline == self.journal_timeline) && !node.has_timeline_of(own)
+            } else {
+                node.role == node_role::PRIMARY && (timeline == 0 || timeline >= self.journal_timeline)
+            }
         });
         let followers = nodes
             .filter(|node| is_follower(node) && node.has_timeline_of(own))
             .count();
-        let is_elected = followers == self.others.len()
-            || (!self.had_standbys && followers > rivals.clone().filter(is_follower).count());
-        if self.is_confirmed || (is_elected && !own.standbys.is_empty()) {
+        let is_unanimous = followers == self.others.len();
+        let has_majority = !self.had_standbys && followers > rivals.clone().filter(is_follower).count();
+        let is_elected = (is_unanimous || has_majority) && !own.standbys.is_empty();
+        // A standby reconnects to a former primary by itself, so a majority alone does not discard a stored history.
+        if self.is_confirmed || (is_elected && (is_unanimous || !self.replaces_history)) {
             return Verdict::Primary;
         }
         let signs_of_life = rivals.clone().map(|node| match node.role.as_str() {
@@ -204,11 +358,17 @@ impl Evidence {
             _ if node.timeline != 0 && node.position > own.forked_at => node.advanced_at,
             _ => 0,
         });
-        let alive_at = signs_of_life.chain(self.journal.map(|end| end.last_time)).max();
-        if self.is_marked || alive_at > Some(self.noticed_at + FENCING_MS) {
+        let is_contested = signs_of_life
+            .chain([self.streamed_at])
+            .any(|at| at > self.noticed_at + FENCING_MS);
+        let lacks_reports = self.journal_timeline > 0 && self.others.contains(&None);
+        let may_be_contested = rivals.count() > 0 || lacks_reports || self.has_returned;
+        if is_contested || (self.is_marked && !is_elected) {
             Verdict::Copy
-        } else if (rivals.count() > 0 || self.others.contains(&None)) && now < self.noticed_at + EVIDENCE_MS {
+        } else if may_be_contested && now < self.noticed_at + EVIDENCE_MS {
             Verdict::Undecided
+        } else if self.has_returned && lacks_reports && !is_elected {
+            Verdict::Copy
         } else {
             Verdict::Primary
         }
@@ -218,7 +378,6 @@ impl Evidence {
 #[cfg(test)]
 mod tests {
     use super::{Verdict::*, *};
-    use holdfast_core::StreamId;
 
     const FORK: u64 = 100;
     const LATE: u64 = FENCING_MS + 1;
@@ -241,12 +400,7 @@ mod tests {
         Evidence {
             own: node("primary", 2, FORK, 0).unwrap(),
             others,
-            journal: Some(StreamRange {
-                stream: StreamId(1),
-                start: 0,
-                end: FORK,
-                last_time: 0,
-            }),
+            journal_timeline: 1,
             ..Evidence::default()
         }
     }
@@ -271,6 +425,34 @@ mod tests {
             ),
         ] {
             let evidence = evidence(others);
+            assert_eq!(
+                [LATE, EVIDENCE_MS].map(|now| evidence.verdict(now)),
+                expected,
+                "{:?}",
+                evidence.others
+            );
+        }
+    }
+
+    #[test]
+    fn a_former_primary_returns_only_if_its_successor_is_known_to_be_gone() {
+        for (others, expected) in [
+            (vec![node("standby", 1, FORK, 0)], [Primary, Primary]),
+            (vec![node("down", 2, 0, 0)], [Undecided, Primary]),
+            (vec![None], [Undecided, Copy]),
+            (vec![None, node("standby", 1, FORK, 0)], [Undecided, Primary]),
+            (
+                vec![node("primary", 2, FORK, LATE), node("standby", 1, FORK, 0)],
+                [Copy, Copy],
+            ),
+        ] {
+            let evidence = Evidence {
+                own: node("primary", 1, FORK, 0).unwrap(),
+                journal_timeline: 2,
+                replaces_history: true,
+                has_returned: true,
+                ..evidence(others)
+            };
             assert_eq!(
                 [LATE, EVIDENCE_MS].map(|now| evidence.verdict(now)),
                 expected,

@@ -15,6 +15,11 @@ fn configuration(view: &ServerView) -> Option<Value> {
         .then_some(config)
 }
 
+/// Whether the slot is one of Patroni's permanent slots.
+pub(super) fn is_kept_by_patroni(view: &ServerView, slot: &str) -> bool {
+    configuration(view).is_some_and(|config| config["slots"].get(slot).is_some())
+}
+
 /// A finding if Patroni manages the server, and drops the slot whenever it is not in use.
 pub(super) fn patroni_finding(view: &ServerView, slot: &str) -> Option<Finding> {
     let config = configuration(view).filter(|_| !view.needs_temporary_slot())?;

@@ -6,6 +6,8 @@
 
 use super::{
     archiver::archive_from_stream,
+    listing::{find_archived, last_archived},
+    member::Succession,
     reader::Reader,
     receiver::Receiver,
     store::{Destination, EndReason, Overlap, Progress, WalStore, diverged},
@@ -25,28 +27,20 @@ use holdfast_core::{
 };
 use holdfast_engine::{
     follow::{FollowerContext, Gap},
-    journal::{ArchivedFile, Resume, StreamWriter, wire, within},
-    remote::data_client,
-};
-use holdfast_net::{
-    client::{ConnectOptions, connect},
-    status::from_status,
+    journal::{ArchivedFile, Resume, StreamWriter},
 };
 use holdfast_postgres::{
-    Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId,
-    UNARCHIVED_SEGMENTS_MAX, WalFile, WalWatch, streamed_leg,
+    BranchRecord, Lineage, Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory,
+    TimelineId, UNARCHIVED_SEGMENTS_MAX, WalFile, WalWatch, streamed_leg,
 };
-use holdfast_proto::v1::{BrowseJournalRequest, FindJournalRequest};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, io::Cursor, path::PathBuf, time::Duration};
+use std::{io::Cursor, path::PathBuf, time::Duration};
 
 /// Number of attempts to use a busy slot, and the pause between them.
 const SLOT_BUSY_ATTEMPTS: usize = 20;
 const SLOT_BUSY_PAUSE: Duration = Duration::from_millis(250);
 /// The files with unencrypted WAL that an agent of version 0.4.0 leaves if it is killed.
 const LEFTOVER_FILES: [&str; 2] = ["segment", "segment.odd"];
-/// Timeout for the controllers to list files.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A WAL transfer from a primary with a valid slot into an open journal.
 pub(super) struct Transfer<'a> {
@@ -63,6 +57,10 @@ pub(super) struct Transfer<'a> {
     pub resume: Option<Resume>,
     pub identity: ServerIdentity,
     pub history: TimelineHistory,
+    /// The journal's record of its timelines when the transfer began.
+    pub lineage: Lineage,
+    /// Set if this server has started the journal's generation.
+    pub succession: Option<Succession>,
     pub segment_size: SegmentSize,
     /// The server's `pg_wal`, if the agent can see it.
     pub wal_dir: Option<PathBuf>,
@@ -80,6 +78,8 @@ impl Transfer<'_> {
         }
         let (mut from, overlap) = self.start_position()?;
         self.check_current_segment(&mut connection).await?;
+        self.record_inheritance().await?;
+        let discarded = self.discarded_timeline().await?;
         // Without a usable cursor, a rollback within the segment would go unnoticed. A backup does not depend on that WAL.
         if overlap.is_some_and(|overlap| overlap.digest.is_none()) {
             self.context.request_backup();
@@ -106,7 +106,8 @@ impl Transfer<'_> {
             let leg = streamed_leg(&self.history, from, self.segment_size);
             if leg.timeline != timeline {
                 timeline = leg.timeline;
-                self.archive_histories(&mut connection, timeline).await?;
+                self.archive_histories(&mut connection, timeline, discarded)
+                    .await?;
             }
             tracing::info!(source = %self.context.source, %timeline, %from, "streaming WAL");
             let store = WalStore::new(destination, &mut progress, leg, self.segment_at(from))?;
@@ -136,7 +137,7 @@ impl Transfer<'_> {
                         "another connection uses the slot {}; see pg_replication_slots",
                         self.slot
                     );
-                    return Err(failure(ErrorKind::Conflict, message));
+                    return Err(unavailable(message));
                 }
             }
             connection = self.reconnect(progress.server_end).await?;
@@ -149,7 +150,10 @@ impl Transfer<'_> {
         if self.resume.is_some() {
             return self.archive_backlog().await;
         }
-        let last = last_archived(self.context, self.segment_at(self.identity.position)).await?;
+        // The server's current segment and its successors may have been pushed just now.
+        let current = self.segment_at(self.identity.position);
+        let is_earlier = |segment: Segment| segment.timeline() != current.timeline() || segment < current;
+        let last = last_archived(self.context, TimelineId::FIRST, self.segment_size, is_earlier).await?;
         self.resume = last.and_then(|(segment, time)| {
             let position = StreamPosition {
                 stream: StreamId(segment.timeline().get().into()),
@@ -203,36 +207,50 @@ impl Transfer<'_> {
         Ok(found.into_values().find(|time| *time > 0))
     }
 
-    /// A warning if the journal ends with WAL that the server's timeline does not include.
-    pub fn fork_warning(&self) -> Option<String> {
-        let position = self.resume.as_ref()?.position;
-        let journal_timeline = timeline_of(position)?;
-        let (end, server_timeline) = (Lsn(position.offset), self.identity.timeline);
-        let start = StreamStart::find(
-            (journal_timeline, end),
-            &self.history,
-            self.identity.position,
-            self.segment_size,
-        );
-        if !matches!(start, StreamStart::Forks(_)) {
-            return None;
-        }
-        let mut branches = self.history.branches().iter();
-        let fork = branches
-            .rfind(|branch| branch.timeline <= journal_timeline)?
-            .left_at;
-        Some(format!(
-            "the server's timeline {server_timeline} forked at {fork}, but timeline {journal_timeline} was stored up to {end}. Any commits in \
-             between are missing from the server. To recover them before retention deletes them, restore a copy with \
-             --timeline {journal_timeline}"
-        ))
+    /// Records what a new generation inherits, and requests its first backup.
+    async fn record_inheritance(&self) -> Result<()> {
+        let Some(succession) = self.succession.filter(|_| self.lineage.inheritance().is_none()) else {
+            return Ok(());
+        };
+        self.context.request_backup();
+        let record = self.record(succession.inheritance.name()).await?;
+        self.writer.archive(vec![record]).await
+    }
+
+    /// The timeline that was streamed last, if the journal has WAL of it that the server's history does not include.
+    async fn discarded_timeline(&self) -> Result<Option<TimelineId>> {
+        let (server, streamed) = (self.identity, self.resume.as_ref().map(|resume| resume.position));
+        let streamed = streamed.and_then(|position| Some((timeline_of(position)?, Lsn(position.offset))));
+        let recorded = self.lineage.newest().map(|(record, _)| record.timeline);
+        let last = recorded.max(streamed.map(|(timeline, _)| timeline));
+        let Some(last) = last.filter(|last| *last < server.timeline) else {
+            return Ok(None);
+        };
+        // Finished segments replace the stream's records, so the timeline can end with a file.
+        let archived = last_archived(self.context, last, self.segment_size, |segment| {
+            segment.timeline() == last
+        })
+        .await?;
+        let ends = [
+            streamed
+                .filter(|(timeline, _)| *timeline == last)
+                .map(|(_, end)| end),
+            archived.and_then(|(segment, _)| segment.end()),
+        ];
+        let start = |end| StreamStart::find((last, end), &self.history, server.position, self.segment_size);
+        let is_discarded =
+            (ends.into_iter().flatten().map(start)).any(|start| matches!(start, StreamStart::Forks(_)));
+        Ok(is_discarded.then_some(last))
     }
 
     /// Returns the start of the first segment to request, and the part of that segment that the journal already has.
     fn start_position(&self) -> Result<(Lsn, Option<Overlap>)> {
         let (source, server) = (&self.context.source, self.identity);
         let Some(resume) = &self.resume else {
-            return Ok((self.segment_at(self.slot_start).start(), None));
+            let first = self
+                .succession
+                .map_or(self.slot_start, |succession| succession.inheritance.fork);
+            return Ok((self.segment_at(first).start(), None));
         };
         let timeline = timeline_of(resume.position)
             .ok_or_else(|| failure(ErrorKind::Corrupt, "the journal's stream is not a timeline"))?;
@@ -247,9 +265,20 @@ impl Transfer<'_> {
                 // segment is compared when it is archived, and on a new timeline the segment is a new file.
                 let overlaps = !is_boundary && self.segment_at(from).timeline() == timeline;
                 let digest = resume.cursor.as_slice().try_into().ok();
-                Ok((from, overlaps.then_some(Overlap { end, digest })))
+                if is_boundary || overlaps {
+                    Ok((from, overlaps.then_some(Overlap { end, digest })))
+                } else {
+                    Ok((self.with_comparison(from), None))
+                }
             }
-            StreamStart::Forks(from) => Ok((from, None)),
+            // The server may have continued a timeline on which the journal has stopped earlier.
+            StreamStart::Forks(from) => {
+                let shared = self.lineage.divergence(&self.history).unwrap_or(from);
+                Ok((
+                    self.with_comparison(self.segment_at(from.min(shared)).start()),
+                    None,
+                ))
+            }
             StreamStart::RolledBack => {
                 let detail = format!(
                     "the server's WAL ends at {}, but the journal reaches {end}",
@@ -258,6 +287,16 @@ impl Transfer<'_> {
                 Err(diverged(source, &detail))
             }
             StreamStart::Superseded => Err(superseded(source, server.timeline)),
+        }
+    }
+
+    /// Moves the start of a new timeline's transfer back by a segment, which is compared with the journal. That reveals an
+    /// ancestor that has the number and the fork of a stored timeline, but other WAL.
+    fn with_comparison(&self, from: Lsn) -> Lsn {
+        let previous = self.segment_at(Lsn(from.0.saturating_sub(1)));
+        match self.lineage.branch(previous.timeline()) {
+            Some(_) => previous.start(),
+            None => from,
         }
     }
 
@@ -293,11 +332,13 @@ impl Transfer<'_> {
                 "the server has no segment {removed}, although the slot retains it"
             )));
         };
-        let Some(resume) = &self.resume else {
+        let stored_at = self.resume.as_ref().map(|resume| resume.time);
+        let Some(stored_at) = stored_at.or(self.succession.map(|succession| succession.forked_at)) else {
             return Ok(next_available);
         };
         // The journal ends with this segment, which was requested only for comparison. Nothing is missing.
-        if removed.end() == Some(Lsn(resume.position.offset))
+        if let Some(resume) = &self.resume
+            && removed.end() == Some(Lsn(resume.position.offset))
             && resume.position.stream.0 == u64::from(removed.timeline().get())
         {
             return Ok(Lsn(resume.position.offset));
@@ -320,7 +361,7 @@ impl Transfer<'_> {
         }
         self.context.request_backup();
         self.context.report_gap(Gap {
-            from: resume.time,
+            from: stored_at,
             to: self.context.now(),
             reason: format!(
                 "the server removed WAL segment {removed} before it was stored; streaming resumed at {}",
@@ -350,46 +391,66 @@ impl Transfer<'_> {
         }
     }
 
-    /// Archives the history files of a timeline and its ancestors, which PostgreSQL recovery needs to follow the
-    /// timeline. The timeline's own file is always submitted, so that a different timeline with the same number is
-    /// detected.
+    /// Archives the records and history files of a timeline and its ancestors, oldest first. PostgreSQL recovery needs those
+    /// files to follow the timeline. The timeline's own file is always submitted, so that a different timeline with the same
+    /// number is detected.
     async fn archive_histories(
         &self,
         connection: &mut ReplicationConnection,
         timeline: TimelineId,
+        discarded: Option<TimelineId>,
     ) -> Result<()> {
-        let ancestors = self.history.branches().iter().rev().map(|branch| branch.timeline);
-        let mut timelines: Vec<TimelineId> = ancestors
-            .filter(|ancestor| *ancestor != TimelineId::FIRST && *ancestor < timeline)
-            .take(JOURNAL_NAMES_ASKED)
-            .collect();
-        let names: Vec<WalFile> = timelines.iter().copied().map(WalFile::History).collect();
-        let found = find_archived(self.context, &names).await?;
-        timelines.retain(|ancestor| !found.contains_key(&WalFile::History(*ancestor).to_string()));
-        // The list is newest first and is processed from its end, so ancestors are archived before their descendants.
-        timelines.insert(0, timeline);
-        while let Some(timeline) = timelines.pop() {
-            match connection.history_file(timeline).await {
+        for record in
+            BranchRecord::of(&self.history, discarded).take_while(|record| record.timeline <= timeline)
+        {
+            let is_recorded = self.lineage.branch(record.timeline).is_some();
+            if is_recorded && record.timeline < timeline {
+                continue;
+            }
+            let history = match connection.history_file(record.timeline).await {
                 Ok(content) => {
-                    let incoming = self
-                        .writer
-                        .incoming_file(&self.context.dir, content.len() as u64)?;
-                    let file = ArchivedFile {
-                        name: WalFile::History(timeline).to_string(),
-                        content: incoming.read_from(Cursor::new(content)).await?,
-                        written_at: self.context.now(),
-                        covers: None,
-                    };
-                    self.writer.archive(vec![file]).await?;
+                    self.small_file(WalFile::History(record.timeline).to_string(), content)
+                        .await?
                 }
-                Err(error) if error.kind == ErrorKind::NotFound => tracing::warn!(
-                    source = %self.context.source, %timeline,
-                    "the server has no history file for this timeline; push it if a copy exists"
-                ),
+                Err(error) if error.kind == ErrorKind::NotFound => {
+                    tracing::warn!(
+                        source = %self.context.source, timeline = %record.timeline,
+                        "the server has no history file for this timeline; push it if a copy exists"
+                    );
+                    continue;
+                }
                 Err(error) => return Err(error),
+            };
+            // A record is not stored beside another history file of its number.
+            self.writer.archive(vec![history]).await?;
+            if !is_recorded {
+                if record.discarded.is_some() {
+                    self.context.request_backup();
+                }
+                self.writer
+                    .archive(vec![self.record(record.name()).await?])
+                    .await?;
             }
         }
         Ok(())
+    }
+
+    /// The file of a record, which contains the name of this member.
+    async fn record(&self, name: String) -> Result<ArchivedFile> {
+        let member = &self.context.state.membership.name;
+        self.small_file(name, format!("{member}\n").into()).await
+    }
+
+    async fn small_file(&self, name: String, content: Vec<u8>) -> Result<ArchivedFile> {
+        let incoming = self
+            .writer
+            .incoming_file(&self.context.dir, content.len() as u64)?;
+        Ok(ArchivedFile {
+            name,
+            content: incoming.read_from(Cursor::new(content)).await?,
+            written_at: self.context.now(),
+            covers: None,
+        })
     }
 
     /// Opens a new connection. Fails if the server's cluster or timeline has changed, or its WAL now ends before
@@ -416,59 +477,6 @@ impl Transfer<'_> {
 
 fn timeline_of(position: StreamPosition) -> Option<TimelineId> {
     TimelineId::new(u32::try_from(position.stream.0).ok()?)
-}
-
-/// Returns the names of those `files` that are in the journal, with the time of the last write to each.
-async fn find_archived(context: &FollowerContext, files: &[WalFile]) -> Result<BTreeMap<String, UnixMillis>> {
-    if files.is_empty() {
-        return Ok(BTreeMap::new());
-    }
-    let request = FindJournalRequest {
-        source: Some(wire(&context.source)),
-        names: files.iter().map(WalFile::to_string).collect(),
-        ..FindJournalRequest::default()
-    };
-    let lookup = async {
-        let connection = connect(&context.state.addresses, &context.tls, &ConnectOptions::default()).await?;
-        let found = data_client(connection)
-            .find_journal(request)
-            .await
-            .map_err(from_status)?;
-        Ok::<_, Fault>(found.into_inner().files)
-    };
-    let found = within(LOOKUP_TIMEOUT, lookup).await?;
-    Ok(found
-        .into_iter()
-        .map(|file| (file.name, file.written_at))
-        .collect())
-}
-
-/// Returns the journal's last segment, with the time of the last write to it. The server's `current` segment and its
-/// successors are ignored, because they may have been pushed just now.
-async fn last_archived(context: &FollowerContext, current: Segment) -> Result<Option<(Segment, UnixMillis)>> {
-    let connection = connect(&context.state.addresses, &context.tls, &ConnectOptions::default()).await?;
-    let mut client = data_client(connection);
-    let mut request = BrowseJournalRequest {
-        source: Some(wire(&context.source)),
-        ..BrowseJournalRequest::default()
-    };
-    let mut last = None;
-    loop {
-        let listing = async { client.browse_journal(request.clone()).await.map_err(from_status) };
-        let page = within(LOOKUP_TIMEOUT, listing).await?.into_inner();
-        let segments = (page.files.iter())
-            .filter_map(|file| Some((Segment::parse(&file.name, current.size()).ok()?, file.written_at)));
-        last = segments
-            .rev()
-            .find(|(segment, _)| {
-                segment.timeline() != current.timeline() || segment.start() < current.start()
-            })
-            .or(last);
-        match page.files.last() {
-            Some(file) if page.more => request.after.clone_from(&file.name),
-            _ => return Ok(last),
-        }
-    }
 }
 
 /// The error for a former primary.
