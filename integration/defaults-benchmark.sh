@@ -189,7 +189,7 @@ measure_synchronous() { measure_load "$1" $((LONG_RUN / 2)) "synchronous ${1/non
 # Restores directly after the load, and checks that every transaction is there.
 measure_restore() {
     local start=$EPOCHREALTIME target=$DISK/restored rows='SELECT count(*) FROM pgbench_history'
-    local options="-p ${PORTS[restored]} -c external_pid_file=$DISK/restored.pid"
+    local options="-p ${PORTS[restored]} -k /run/postgresql -c external_pid_file=$DISK/restored.pid"
     if [ "$1" = holdfast ]; then
         holdfastctl restore "$SOURCE" --to "$target" --instant --start --server-options "$options" >/root/restore.log 2>&1 ||
             { cat /root/restore.log >&2 && exit 1; }

@@ -12,6 +12,7 @@ mod duty;
 mod fleet;
 mod health;
 mod jobs;
+mod lineage;
 mod linked_data;
 mod metrics;
 mod policies;

@@ -5,7 +5,7 @@ use crate::{
     catalog::{
         Queries, keys,
         merges::is_deletion_paused,
-        model::{JournalFile, Snapshot, Source, Verdict},
+        model::{Snapshot, Source, Verdict},
         paged,
         query::groups::{Condition, GroupQueries as _},
         registration::RegistrationQueries as _,
@@ -17,9 +17,9 @@ use crate::{
     scheduling::{backup_agent, forecast_schedule, next_group_run},
     selection::newest_base,
 };
-use holdfast_core::{Generation, SourceRef, UnixMillis, is_range_entry};
+use holdfast_core::{Generation, UnixMillis, is_range_entry};
 use holdfast_policy::{ExtraRun, MEASURABLE_BYTES, Timing, WalVolume, max_replay_under_load};
-use holdfast_postgres::{Lineage, Lsn, RECORD_PREFIX, Segment, SegmentSize};
+use holdfast_postgres::{Lsn, Segment, SegmentSize};
 use std::collections::HashMap;
 
 /// Maximum number of packs that are examined to find the stored size of WAL.
@@ -224,13 +224,4 @@ pub(crate) fn unrecorded_timing(view: &impl Queries, source: &Source) -> Result<
         restore_ms: report.restore_ms,
         replay_ms: report.recover_ms,
     }))
-}
-
-/// The record of the timelines in one generation of a journal.
-pub(crate) fn lineage_of(view: &impl Queries, source: &SourceRef, generation: Generation) -> Result<Lineage> {
-    let prefix = keys::journal_file(source, generation, RECORD_PREFIX);
-    let records = paged(|after, limit| view.list::<JournalFile>(&prefix, after, limit)).into_vec()?;
-    Ok(Lineage::new(
-        records.iter().map(|file| (file.name.as_str(), file.at)),
-    ))
 }

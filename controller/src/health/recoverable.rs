@@ -12,7 +12,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
-    replay::lineage_of,
+    lineage::lineage_of,
     scheduling::{Observed, backup_agent},
     selection::newest_base,
 };

@@ -6,18 +6,18 @@ use crate::{
         Actor, CatalogView, Command, Queries as _, Reply,
         access::AccessQueries as _,
         apply::CONCURRENT_ROTATION,
-        model::{MemberAction, MemberChange, NodeIdentity, SharedKeys, Source},
+        model::{ConfirmedPrimary, MemberAction, MemberChange, NodeIdentity, SharedKeys, Source},
         paged,
         registration::{RegistrationChange, RegistrationQueries as _},
     },
     error::{Error, Result},
-    replay::lineage_of,
+    lineage::lineage_of,
     scheduling::{Observed, members_of},
     storage::key_epoch,
     wire::{Convert as _, id, invalid},
 };
 use holdfast_core::{Name, SourceRef, limits};
-use holdfast_proto::v1;
+use holdfast_proto::{node_role, v1};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -130,9 +130,16 @@ impl Control {
         let nodes = &source.nodes;
         let first = nodes.first.clone().unwrap_or_default();
         let lineage = lineage_of(view, &source.source, source.generation())?;
-        let taken_over_at = lineage.newest().map_or(0, |(_, at)| at);
-        let confirmed = (nodes.confirmed.as_ref()).filter(|confirmed| {
-            confirmed.agent == *caller && (confirmed.at == 0 || confirmed.at > taken_over_at)
+        let (streamed, taken_over_at) = lineage.newest().map_or((0, 0), |(record, at)| (record.timeline.get(), at));
+        // A later failover ends a declaration.
+        let is_valid = |confirmed: &ConfirmedPrimary| match confirmed.at {
+            0 => confirmed.timeline > streamed,
+            at => at > taken_over_at,
+        };
+        let confirmed = (nodes.confirmed.as_ref()).filter(|confirmed| confirmed.agent == *caller && is_valid(confirmed));
+        let has_confirmed_rival = nodes.confirmed.as_ref().is_some_and(|confirmed| {
+            let node = Observed::of(&source.source, &confirmed.agent, &*self.fleet).node;
+            confirmed.agent != *caller && node.is_some_and(|node| node.role == node_role::PRIMARY && node.timeline == confirmed.timeline)
         });
         let mut observed = source
             .agents()
@@ -151,6 +158,7 @@ impl Control {
             forked_at: first.forked_at,
             upstream: first.upstream,
             confirmed_timeline: confirmed.map_or(0, |confirmed| confirmed.timeline),
+            has_confirmed_rival,
             generation: source.generation().0,
             stored_position: primary.map_or(0, |primary| primary.stored_position),
         })

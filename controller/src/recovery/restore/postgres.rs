@@ -10,7 +10,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    replay::lineage_of,
+    lineage::lineage_of,
 };
 use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, timestamp};
 use holdfast_postgres::{

@@ -2,7 +2,7 @@
 
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis};
 use holdfast_job::wal::Lsn;
-use holdfast_postgres::{SegmentSize, WalFile};
+use holdfast_postgres::{RECORD_PREFIX, SegmentSize, WalFile};
 use std::collections::BTreeSet;
 
 /// The point in a journal at which the replay after a snapshot starts.
@@ -45,7 +45,7 @@ impl ReplayStart {
                     segment.number() >= size.number_at(lsn)
                 }
                 Ok(WalFile::History(_)) => true,
-                Ok(WalFile::Backup { .. }) | Err(_) => false,
+                Ok(WalFile::Backup { .. }) | Err(_) => name.starts_with(RECORD_PREFIX),
             },
             (Self::Stream(start), Some(range)) => (range.stream, range.end) >= (start.stream, start.offset),
             (Self::Stream(_), None) => false,
@@ -62,8 +62,8 @@ impl JournalSelection {
         let is_needed = |file: &&ListedFile| starts.iter().any(|start| start.needs(&file.name));
         let needed: Vec<_> = files.iter().filter(is_needed).collect();
         let cut = until.and_then(|until| {
-            // A timeline history holds no changes.
-            let changes = needed.iter().filter(|file| !file.name.ends_with(".history"));
+            // The history and the record of a timeline hold no changes.
+            let changes = needed.iter().filter(|file| !file.name.ends_with(".history") && !file.name.starts_with(RECORD_PREFIX));
             let next = changes
                 .map(|file| file.written_at)
                 .filter(|at| *at > until)

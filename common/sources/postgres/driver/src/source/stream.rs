@@ -12,6 +12,7 @@ mod member;
 mod password;
 mod patroni;
 mod reader;
+mod readiness;
 mod receiver;
 mod retention;
 mod slot;
@@ -23,21 +24,20 @@ mod unlogged;
 mod wal_files;
 
 pub(super) use concerns::format_finding;
+pub(super) use readiness::{check, connection_finding};
 pub(super) use slot::{AUXILIARY_NAME, drop_slot};
 pub use slot::{slot_name, test_login};
 
 use super::{
-    Finding,
     backup::mapping,
     connection::{ReplicationConnection, observer_settings, unavailable},
     hosts::{Hosts, PhysicalHost},
     server::resolve_data_dir,
-    session::Session,
 };
 use crate::config::{ClusterConfig, ServerFiles, ServerSettings, cluster_of};
-use concerns::{Findings, finding, leftover_findings, settings_findings, streaming_findings};
+use concerns::{Findings, finding, leftover_findings, streaming_findings};
 use holdfast_core::{
-    ErrorKind, Fault, Result, SourceRef,
+    ErrorKind, Result, SourceRef,
     fault::{self, Origin},
 };
 use holdfast_engine::{
@@ -431,10 +431,13 @@ impl FollowerRun<'_> {
             context: self.context,
             section: self.follower.section(self.context)?,
             history: &history,
+            position: identity.position,
             standing: &self.follower.standing,
             is_synchronous,
         };
-        let succession = match self.follower.has_members() {
+        // The controllers refuse an upgraded cluster below, with the right advice.
+        let has_rivals = self.follower.has_members() && !self.context.has_other_cluster(identity.system_id.0).await?;
+        let succession = match has_rivals {
             true => candidate.await_turn().await?,
             false => None,
         };
@@ -485,7 +488,7 @@ impl FollowerRun<'_> {
             .as_ref()
             .is_err_and(|error| error.kind == ErrorKind::Conflict)
         {
-            let stored = transfer.lineage.newest().map(|(record, _)| record.timeline);
+            let stored = listing::lineage(self.context).await?.newest().map(|(record, _)| record.timeline);
             self.follower.standing.lock().diverged = stored.filter(|stored| *stored < identity.timeline);
         }
         result
@@ -557,49 +560,4 @@ pub async fn will_confirm(context: &JobContext, source: &SourceRef, data_dir: &P
             .canonicalize()
             .is_ok_and(|standby_dir| standby_dir == data)
     })
-}
-
-/// Returns the streaming problems that `check` reports. `streaming` is the source's setting.
-pub(super) async fn check(
-    session: &Session,
-    settings: &ServerSettings,
-    source: &SourceRef,
-    streaming: &str,
-) -> Result<Vec<Finding>> {
-    let slot = slot_name(source);
-    let view = ServerView::in_session(session, &settings.files, &slot).await?;
-    if streaming.is_empty() {
-        return Ok(leftover_findings(&view, &slot));
-    }
-    let Findings {
-        warnings,
-        mut problems,
-    } = streaming_findings(&view, &slot, streaming == "sync");
-    problems.extend(warnings);
-    problems.extend(settings_findings(&view));
-    problems.extend(patroni_finding(&view, &slot));
-    match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
-        Ok(mut connection) => connection.close().await,
-        Err(error) => {
-            let mut found = connection_finding("replication connection", settings, &error);
-            if found.fix.is_empty() {
-                found.fix = "if no WAL sender is free, raise max_wal_senders and restart the server".into();
-            }
-            problems.push(found);
-        }
-    }
-    Ok(problems)
-}
-
-/// Converts the failure of a replication connection, with a fix if the server refused the login.
-pub(super) fn connection_finding(what: &str, settings: &ServerSettings, error: &Fault) -> Finding {
-    let role = settings.get_user().unwrap_or_default();
-    let fix = match (error.kind, error.origin) {
-        (ErrorKind::Denied, Origin::Local) => settings.repair_advice.clone().unwrap_or_else(|| format!(
-            "copy the line of pg_hba.conf that admits {role}, with `replication` as the database, and run:\n\
-             SELECT pg_reload_conf();"
-        )),
-        _ => "see the server's log, and check max_wal_senders and max_replication_slots".into(),
-    };
-    finding(what, error.to_string(), fix)
 }

@@ -5,7 +5,7 @@
 //! running after a test. The promoted server is then marked as a *copy*, so that it cannot capture the source later,
 //! for example while the real primary restarts. A former primary that returns is judged in the same way.
 
-use super::{leader::is_patroni_leader, listing};
+use super::{leader::is_patroni_leader, listing, store::diverged};
 use crate::{
     config::{ClusterConfig, ServerSettings},
     source::{
@@ -35,6 +35,8 @@ const EVIDENCE_MS: u64 = 25_000;
 const DECISION_POLL: Duration = Duration::from_secs(1);
 /// The file that holds the timeline on which the server is not the primary.
 const COPY_MARKER: &str = "copy";
+/// Follows that timeline if the server began it by a promotion.
+const PROMOTED_SUFFIX: &[u8] = b" promoted";
 /// The file that records whether the server had standbys of its own while it was a standby.
 const CASCADE_MARKER: &str = "cascade";
 /// The file that holds the last [`SavedSuccession`].
@@ -161,7 +163,8 @@ fn write_marker(context: &FollowerContext, text: &[u8]) -> Result<()> {
 }
 
 fn is_marked(context: &FollowerContext, node: &DatabaseNode) -> bool {
-    read_marker(context) == marker_of(node)
+    let marker = read_marker(context);
+    marker.strip_suffix(PROMOTED_SUFFIX).unwrap_or(&marker) == marker_of(node)
 }
 
 /// A primary that wants to write the journal.
@@ -169,6 +172,8 @@ pub(super) struct Candidate<'a> {
     pub context: &'a FollowerContext,
     pub section: &'a ClusterConfig,
     pub history: &'a TimelineHistory,
+    /// The end of its WAL.
+    pub position: Lsn,
     pub standing: &'a Mutex<Standing>,
     pub is_synchronous: bool,
 }
@@ -202,9 +207,9 @@ impl Candidate<'_> {
                 .map_or(0, |(record, _)| record.timeline.get().into());
             let journal_timeline = end.map_or(0, |end| end.stream.0).max(recorded);
             let marker = read_marker(context);
-            let is_marked = marker == marker_of(&own);
+            let is_marked = is_marked(context, &own);
             // A standby that was promoted to a timeline of which the journal already has a record has reused its number.
-            let is_promoted = !marker.is_empty() && !is_marked;
+            let is_promoted = !marker.is_empty() && marker != marker_of(&own);
             let suspect = self.standing.lock().diverged.or(is_promoted.then_some(timeline));
             let replacement = lineage.replacement(self.history, suspect);
             let succession = self.saved_succession(cluster.generation, &own);
@@ -227,6 +232,7 @@ impl Candidate<'_> {
                 others: others.map(|member| member.node).collect(),
                 is_confirmed: cluster.confirmed_timeline == own.timeline
                     || is_patroni_leader(self.section).await,
+                is_overruled: cluster.has_confirmed_rival,
                 noticed_at: *noticed_at.get_or_insert(context.now()),
                 own,
                 journal_timeline,
@@ -239,6 +245,10 @@ impl Candidate<'_> {
             match (evidence.verdict(context.now()), replacement) {
                 (Verdict::Undecided, _) => sleep(DECISION_POLL).await,
                 (Verdict::Primary, None) => return Ok(succession),
+                (Verdict::Primary, Some(Inheritance { fork, .. })) if self.position < fork => {
+                    let detail = format!("the server's WAL ends at {}, before the fork at {fork}", self.position);
+                    return Err(diverged(&context.source, &detail));
+                }
                 (Verdict::Primary, Some(inheritance)) => {
                     self.replace_history(cluster.generation, &evidence.own, &lineage, inheritance)
                         .await?;
@@ -247,7 +257,8 @@ impl Candidate<'_> {
                     ));
                 }
                 (Verdict::Copy, _) => {
-                    write_marker(context, &marker_of(&evidence.own))?;
+                    let suffix = if is_promoted { PROMOTED_SUFFIX } else { b"" };
+                    write_marker(context, &[&marker_of(&evidence.own)[..], suffix].concat())?;
                     let text = format!(
                         "the server accepts writes, but another one may be the primary, so it is not backed up. If it is the \
                          real primary, run `holdfastctl agent set-primary {} {agent}`; otherwise, make it a standby again",
@@ -319,6 +330,8 @@ struct Evidence {
     had_standbys: bool,
     /// Whether an administrator or Patroni has declared the server to be the primary.
     is_confirmed: bool,
+    /// Whether an administrator has declared another running server to be the primary.
+    is_overruled: bool,
     /// When the agent first reached the controllers after the promotion.
     noticed_at: UnixMillis,
 }
@@ -343,12 +356,14 @@ impl Evidence {
                 node.role == node_role::PRIMARY && (timeline == 0 || timeline >= self.journal_timeline)
             }
         });
+        // Such a server may have commits that a former primary lacks.
+        let has_successor = (nodes.clone()).any(|node| node.role != node_role::DOWN && u64::from(node.timeline) >= self.journal_timeline);
         let followers = nodes
             .filter(|node| is_follower(node) && node.has_timeline_of(own))
             .count();
         let is_unanimous = followers == self.others.len();
         let has_majority = !self.had_standbys && followers > rivals.clone().filter(is_follower).count();
-        let is_elected = (is_unanimous || has_majority) && !own.standbys.is_empty();
+        let is_elected = (is_unanimous || has_majority) && !own.standbys.is_empty() && !self.is_overruled;
         // A standby reconnects to a former primary by itself, so a majority alone does not discard a stored history.
         if self.is_confirmed || (is_elected && (is_unanimous || !self.replaces_history)) {
             return Verdict::Primary;
@@ -367,7 +382,7 @@ impl Evidence {
             Verdict::Copy
         } else if may_be_contested && now < self.noticed_at + EVIDENCE_MS {
             Verdict::Undecided
-        } else if self.has_returned && lacks_reports && !is_elected {
+        } else if self.has_returned && (has_successor || (lacks_reports && !is_elected)) {
             Verdict::Copy
         } else {
             Verdict::Primary
@@ -440,6 +455,7 @@ mod tests {
             (vec![node("standby", 1, FORK, 0)], [Primary, Primary]),
             (vec![node("down", 2, 0, 0)], [Undecided, Primary]),
             (vec![None], [Undecided, Copy]),
+            (vec![node("down", 2, 0, 0), node("standby", 2, FORK, 0)], [Undecided, Copy]),
             (vec![None, node("standby", 1, FORK, 0)], [Undecided, Primary]),
             (
                 vec![node("primary", 2, FORK, LATE), node("standby", 1, FORK, 0)],

@@ -407,22 +407,18 @@ impl Transfer<'_> {
             if is_recorded && record.timeline < timeline {
                 continue;
             }
-            let history = match connection.history_file(record.timeline).await {
+            // The history comes first, so that a record is not stored beside another history file of its number.
+            match connection.history_file(record.timeline).await {
                 Ok(content) => {
-                    self.small_file(WalFile::History(record.timeline).to_string(), content)
-                        .await?
+                    let file = self.small_file(WalFile::History(record.timeline).to_string(), content).await?;
+                    self.writer.archive(vec![file]).await?;
                 }
-                Err(error) if error.kind == ErrorKind::NotFound => {
-                    tracing::warn!(
-                        source = %self.context.source, timeline = %record.timeline,
-                        "the server has no history file for this timeline; push it if a copy exists"
-                    );
-                    continue;
-                }
+                Err(error) if error.kind == ErrorKind::NotFound => tracing::warn!(
+                    source = %self.context.source, timeline = %record.timeline,
+                    "the server has no history file for this timeline; push it if a copy exists"
+                ),
                 Err(error) => return Err(error),
-            };
-            // A record is not stored beside another history file of its number.
-            self.writer.archive(vec![history]).await?;
+            }
             if !is_recorded {
                 if record.discarded.is_some() {
                     self.context.request_backup();
