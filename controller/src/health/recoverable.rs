@@ -274,8 +274,8 @@ fn discarded_commits(view: &CatalogView, source: &Source, now: UnixMillis) -> Re
             format!("discarded {name} {selection}"),
             name.to_string(),
             format!(
-                "{cause}, so the primary lacks any commits that were stored after that. To recover them before retention \
-                 deletes them, run `holdfastctl restore {selection} --to DIR`"
+                "{cause}. Any commits that only the former timeline has are missing from the primary. To recover them \
+                 before retention deletes them, run `holdfastctl restore {selection} --to DIR`"
             ),
         )
     };
@@ -292,9 +292,7 @@ fn discarded_commits(view: &CatalogView, source: &Source, now: UnixMillis) -> Re
         lineage.inheritance().filter(|(_, at)| is_recent(*at))
         && let Some(base) = newest_base(view, name, is_earlier)?
     {
-        let cause = format!(
-            "the cluster has abandoned timeline {discarded} for a history that differs from {fork} on"
-        );
+        let cause = format!("the cluster has abandoned timeline {discarded} at {fork}");
         concerns.push(concern(
             at,
             cause,

@@ -139,7 +139,7 @@ kinds! {
     two_primaries(source): "WAL has diverged",
         "turn archive_mode off on the non-production server, then run `holdfastctl backup run {source}`";
     second_primary(source): "A second primary is not backed up", "see `holdfastctl check {source}`";
-    commits_discarded(source): "A failover has discarded commits", "see `holdfastctl describe journal {source}`";
+    commits_discarded(source): "The primary lacks stored commits", "see `holdfastctl describe journal {source}`";
     backup_needed(source): "Recent changes cannot be recovered", "take a backup: `holdfastctl backup run {source}`";
     replay_backup_failed(source): "Too much WAL to replay",
         "find the cause with `holdfastctl get jobs`, then run `holdfastctl backup run {source} --wait`";

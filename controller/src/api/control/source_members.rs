@@ -130,16 +130,22 @@ impl Control {
         let nodes = &source.nodes;
         let first = nodes.first.clone().unwrap_or_default();
         let lineage = lineage_of(view, &source.source, source.generation())?;
-        let (streamed, taken_over_at) = lineage.newest().map_or((0, 0), |(record, at)| (record.timeline.get(), at));
+        let (streamed, taken_over_at) = lineage
+            .newest()
+            .map_or((0, 0), |(record, at)| (record.timeline.get(), at));
         // A later failover ends a declaration.
         let is_valid = |confirmed: &ConfirmedPrimary| match confirmed.at {
             0 => confirmed.timeline > streamed,
             at => at > taken_over_at,
         };
-        let confirmed = (nodes.confirmed.as_ref()).filter(|confirmed| confirmed.agent == *caller && is_valid(confirmed));
+        let confirmed =
+            (nodes.confirmed.as_ref()).filter(|confirmed| confirmed.agent == *caller && is_valid(confirmed));
         let has_confirmed_rival = nodes.confirmed.as_ref().is_some_and(|confirmed| {
             let node = Observed::of(&source.source, &confirmed.agent, &*self.fleet).node;
-            confirmed.agent != *caller && node.is_some_and(|node| node.role == node_role::PRIMARY && node.timeline == confirmed.timeline)
+            confirmed.agent != *caller
+                && node.is_some_and(|node| {
+                    node.role == node_role::PRIMARY && node.timeline == confirmed.timeline
+                })
         });
         let mut observed = source
             .agents()

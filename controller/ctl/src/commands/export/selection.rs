@@ -63,7 +63,9 @@ impl JournalSelection {
         let needed: Vec<_> = files.iter().filter(is_needed).collect();
         let cut = until.and_then(|until| {
             // The history and the record of a timeline hold no changes.
-            let changes = needed.iter().filter(|file| !file.name.ends_with(".history") && !file.name.starts_with(RECORD_PREFIX));
+            let changes = needed
+                .iter()
+                .filter(|file| !file.name.ends_with(".history") && !file.name.starts_with(RECORD_PREFIX));
             let next = changes
                 .map(|file| file.written_at)
                 .filter(|at| *at > until)

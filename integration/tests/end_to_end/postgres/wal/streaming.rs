@@ -389,7 +389,8 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     let _ = fixture.cluster.ctl(["agent", "set-primary", SOURCE, "db2"]).ok();
     standby.wait_streamed();
     wait_for_status(&fixture, "db1, which is a second primary");
-    assert_nothing_confirmed(&fixture.server);
+    // This commit must not reach the journal.
+    insert_word(&fixture.server, "z");
     fixture.server.stop();
     fixture.cluster.kill_agent("db2");
     wait::until("the agent to disconnect", || {

@@ -436,11 +436,13 @@ impl FollowerRun<'_> {
             is_synchronous,
         };
         // The controllers refuse an upgraded cluster below, with the right advice.
-        let has_rivals = self.follower.has_members() && !self.context.has_other_cluster(identity.system_id.0).await?;
+        let has_rivals =
+            self.follower.has_members() && !self.context.has_other_cluster(identity.system_id.0).await?;
         let succession = match has_rivals {
             true => candidate.await_turn().await?,
             false => None,
         };
+        candidate.accept()?;
         let (writer, resume) = self.open_journal(&identity, view.slot_state).await?;
         // If `protect` ran on a standby first, the existing snapshots are older than the stream.
         if resume.is_none()
@@ -488,7 +490,10 @@ impl FollowerRun<'_> {
             .as_ref()
             .is_err_and(|error| error.kind == ErrorKind::Conflict)
         {
-            let stored = listing::lineage(self.context).await?.newest().map(|(record, _)| record.timeline);
+            let stored = listing::lineage(self.context)
+                .await?
+                .newest()
+                .map(|(record, _)| record.timeline);
             self.follower.standing.lock().diverged = stored.filter(|stored| *stored < identity.timeline);
         }
         result

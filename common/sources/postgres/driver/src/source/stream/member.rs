@@ -179,16 +179,15 @@ pub(super) struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
+    /// Forgets that the server was a standby or a copy. This must precede the record of its timeline.
+    pub fn accept(&self) -> Result<()> {
+        *self.standing.lock() = Standing::default();
+        write_marker(self.context, b"")
+    }
+
     /// Waits until it is clear that the server may write the journal. Fails if it is a copy, and after it has started a new
     /// generation.
     pub async fn await_turn(&self) -> Result<Option<Succession>> {
-        let succession = self.decide().await?;
-        write_marker(self.context, b"")?;
-        *self.standing.lock() = Standing::default();
-        Ok(succession)
-    }
-
-    async fn decide(&self) -> Result<Option<Succession>> {
         let (context, timeline) = (self.context, self.history.timeline());
         let agent = &context.state.membership.name;
         let mut noticed_at = None;
@@ -246,7 +245,10 @@ impl Candidate<'_> {
                 (Verdict::Undecided, _) => sleep(DECISION_POLL).await,
                 (Verdict::Primary, None) => return Ok(succession),
                 (Verdict::Primary, Some(Inheritance { fork, .. })) if self.position < fork => {
-                    let detail = format!("the server's WAL ends at {}, before the fork at {fork}", self.position);
+                    let detail = format!(
+                        "the server's WAL ends at {}, before the fork at {fork}",
+                        self.position
+                    );
                     return Err(diverged(&context.source, &detail));
                 }
                 (Verdict::Primary, Some(inheritance)) => {
@@ -357,7 +359,8 @@ impl Evidence {
             }
         });
         // Such a server may have commits that a former primary lacks.
-        let has_successor = (nodes.clone()).any(|node| node.role != node_role::DOWN && u64::from(node.timeline) >= self.journal_timeline);
+        let has_successor = (nodes.clone())
+            .any(|node| node.role != node_role::DOWN && u64::from(node.timeline) >= self.journal_timeline);
         let followers = nodes
             .filter(|node| is_follower(node) && node.has_timeline_of(own))
             .count();
@@ -455,7 +458,10 @@ mod tests {
             (vec![node("standby", 1, FORK, 0)], [Primary, Primary]),
             (vec![node("down", 2, 0, 0)], [Undecided, Primary]),
             (vec![None], [Undecided, Copy]),
-            (vec![node("down", 2, 0, 0), node("standby", 2, FORK, 0)], [Undecided, Copy]),
+            (
+                vec![node("down", 2, 0, 0), node("standby", 2, FORK, 0)],
+                [Undecided, Copy],
+            ),
             (vec![None, node("standby", 1, FORK, 0)], [Undecided, Primary]),
             (
                 vec![node("primary", 2, FORK, LATE), node("standby", 1, FORK, 0)],

@@ -410,7 +410,9 @@ impl Transfer<'_> {
             // The history comes first, so that a record is not stored beside another history file of its number.
             match connection.history_file(record.timeline).await {
                 Ok(content) => {
-                    let file = self.small_file(WalFile::History(record.timeline).to_string(), content).await?;
+                    let file = self
+                        .small_file(WalFile::History(record.timeline).to_string(), content)
+                        .await?;
                     self.writer.archive(vec![file]).await?;
                 }
                 Err(error) if error.kind == ErrorKind::NotFound => tracing::warn!(
