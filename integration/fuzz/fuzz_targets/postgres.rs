@@ -4,7 +4,7 @@
 #![no_main]
 
 use holdfast_postgres::{
-    BackupLabel, ConfigFiles, ConfigSyntax, ControlFile, FlatConfig, IncrementalFile, Lsn, PAGE_LEN,
+    BackupLabel, ConfigFiles, ConfigSyntax, ControlFile, FlatConfig, IncrementalFile, Lineage, Lsn, PAGE_LEN,
     PgVersion, RecoveryTarget, SegmentSize, SettingsFile, TablespaceMap, TargetScan, TimelineHistory,
     TimelineId, WalSurvey,
 };
@@ -50,6 +50,18 @@ fn check_incremental_file(bytes: &[u8]) {
     }
 }
 
+/// Reads each line as the name of a record, without its prefix. A server with the surviving history never contradicts them.
+fn check_lineage(text: &str) {
+    let names = Vec::from_iter(text.lines().map(|line| format!("branch.{line}")));
+    let lineage = Lineage::new(names.iter().map(|name| (name.as_str(), 0)));
+    if let Some(history) = lineage
+        .newest()
+        .and_then(|(record, _)| lineage.history(record.timeline))
+    {
+        assert_eq!(lineage.replacement(&history, None), None);
+    }
+}
+
 fuzz_target!(|bytes: &[u8]| {
     let timeline = TimelineId::new(9).unwrap();
     for syntax in [ConfigSyntax::Settings, ConfigSyntax::Access] {
@@ -63,6 +75,7 @@ fuzz_target!(|bytes: &[u8]| {
         let again = TimelineHistory::parse(timeline, history.render().as_bytes()).unwrap();
         assert!(again.switches().eq(history.switches()));
     }
+    check_lineage(&String::from_utf8_lossy(bytes));
     if let Ok(map) = TablespaceMap::parse(bytes) {
         assert_eq!(TablespaceMap::parse(&map.render()).unwrap(), map);
     }
