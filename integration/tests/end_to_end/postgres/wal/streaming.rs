@@ -392,6 +392,9 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     // This commit must not reach the journal.
     insert_word(&fixture.server, "z");
     fixture.server.stop();
+    wait::until("the report that it has stopped", || {
+        (!status(&fixture).contains("second primary")).then_some(())
+    });
     fixture.cluster.kill_agent("db2");
     wait::until("the agent to disconnect", || {
         (!fixture.cluster.is_connected("db2")).then_some(())
