@@ -111,7 +111,7 @@ fn copies_are_isolated_until_they_replace_the_original() {
     assert_eq!(copy.number(leftovers), 0);
     copy.stop();
 
-    // "Replace a failed server": the replacement continues the source without any further step.
+    // The runbook "Failed server": the replacement continues the source without any further step.
     world.server.stop();
     let (to, options) = (world.server.data().display().to_string(), world.server.options());
     world.server = Server::at(world.server.data(), world.server.socket_dir()).adopt();

@@ -1,4 +1,4 @@
-//! Runs the commands of the Patroni runbook on two nodes.
+//! Runs the commands of the runbooks for Patroni and for a failed server on two nodes.
 
 use super::{
     hosts::{Hosts, SLOT_IS_CURRENT, UNFINISHED},
@@ -9,13 +9,16 @@ use holdfast_integration::{harness::Output, wait};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use std::{fs, path::Path};
 
-const RUNBOOK: &str = include_str!("../../../../../docs/runbooks/patroni.md");
+const RUNBOOKS: &str = concat!(
+    include_str!("../../../../../docs/runbooks/patroni.md"),
+    include_str!("../../../../../docs/runbooks/failed-server.md")
+);
 const SOURCE: &str = "db1/postgres";
 const STARTED_AT: &str = "SELECT pg_postmaster_start_time()";
 
-/// Runs the runbook's block that contains `text` on a node, with the test's paths. Returns the last output.
+/// Runs the first block that contains `text` on a node, with the test's paths. Returns the last output.
 fn run(hosts: &Hosts, node: &mut Node, text: &str, time: &str) -> Option<Output> {
-    let mut blocks = RUNBOOK
+    let mut blocks = RUNBOOKS
         .split("```sh\n")
         .skip(1)
         .map(|rest| rest.split("```").next().unwrap());
@@ -33,8 +36,10 @@ fn run(hosts: &Hosts, node: &mut Node, text: &str, time: &str) -> Option<Output>
         .replace(" db3", "")
         .replace("--in-place", "--in-place --yes")
         .replace("10GiB", "1GiB")
-        .replace("--agent db2", &format!("--agent {}", node.name))
+        .replace("--agent db1", &format!("--agent {}", node.name))
         .replace("2027-03-01 09:30 UTC", time)
+        .replace("15/main", "data")
+        .replace(r#", "/var/lib/redis""#, "")
         .replace("/var/lib/postgresql", &dir)
         .replace("/etc/patroni", &dir)
         .replace("/etc/holdfast", &host)
@@ -45,7 +50,6 @@ fn run(hosts: &Hosts, node: &mut Node, text: &str, time: &str) -> Option<Output>
     for line in block.trim().lines().map(str::trim) {
         let _ = last.take().map(Output::ok);
         match line {
-            "systemctl stop patroni" => node.stop(),
             "systemctl start patroni" => node.start(),
             "systemctl reload holdfast-agent" => {
                 let agent = &hosts.agents[node.name];
@@ -74,23 +78,20 @@ fn run(hosts: &Hosts, node: &mut Node, text: &str, time: &str) -> Option<Output>
 /// Returns the cluster to `time`, with the node `first` as its primary.
 fn rebuild(hosts: &Hosts, patroni: &mut Patroni, first: usize, time: &str) {
     let leader = patroni.leader();
-    for (node, block) in [
-        (1 - leader, "stop patroni"),
-        (leader, "stop patroni"),
-        (first, "remove shop"),
-        (first, "--in-place"),
-        (first, "pg_ctl"),
-    ] {
+    patroni.nodes[1 - leader].stop();
+    patroni.nodes[leader].stop();
+    for block in ["remove shop", "restore_targets", "--in-place", "pg_ctl"] {
         if block == "--in-place" {
             // As if the cluster had been stopped in maintenance mode.
-            let file = patroni.nodes[node].data().join("patroni.dynamic.json");
+            let file = patroni.nodes[first].data().join("patroni.dynamic.json");
             let paused = fs::read_to_string(&file)
                 .unwrap()
                 .replacen('{', r#"{"pause": true, "#, 1);
             fs::write(file, paused).unwrap();
         }
-        let _ = run(hosts, &mut patroni.nodes[node], block, time).map(Output::ok);
+        let _ = run(hosts, &mut patroni.nodes[first], block, time).map(Output::ok);
     }
+    patroni.nodes[first].start();
     assert_eq!(patroni.leader(), first);
     wait::until("the leader to publish its configuration", || {
         patroni
