@@ -6,7 +6,7 @@
 #   integration/defaults-benchmark.sh BIN     BIN contains the three programs
 #
 # HOLDFAST_BENCH_GB (5), HOLDFAST_BENCH_ROUNDS (3) and HOLDFAST_BENCH_SECONDS (60) set the size.
-# HOLDFAST_BENCH_STREAM_ONLY=1 measures only throughput, CPU time, memory, the recovery point and synchronous streaming.
+# HOLDFAST_BENCH_STREAM_ONLY=1 measures only full backups, throughput, CPU time, memory, the recovery point and synchronous streaming.
 # HOLDFAST_BENCH_SUSTAINED_MINUTES adds a run of that length with Holdfast, which can include extra backups.
 # HOLDFAST_BENCH_CAUSE_ROUNDS adds that many rounds of short runs, which switch off one cost of the stream at a time.
 # Needs root, FUSE, jq, eatmydata, PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
@@ -70,12 +70,42 @@ create_servers() {
 
 protect_servers() {
     printf '%s\n' '[global]' "repo1-path=$DISK/repository" repo1-cipher-{type=aes-256-cbc,pass=bench} repo1-{bundle,block}=y \
-        repo1-retention-full=9 compress-{type=zst,level=1} process-max=2 archive-async=y start-fast=y log-level-file=off \
+        repo1-retention-full=1 compress-{type=zst,level=1} process-max=2 archive-async=y start-fast=y log-level-file=off \
         "spool-path=$DISK/spool" '[main]' "pg1-path=$DISK/15/pgbackrest" "pg1-port=${PORTS[pgbackrest]}" >/etc/pgbackrest.conf
     as_postgres pgbackrest --stanza=main stanza-create
-    as_postgres pgbackrest --stanza=main --type=full backup
-    holdfastctl setup --recovery-kit /root/kit.txt
-    holdfast-agent protect postgres --port "${PORTS[holdfast]}" --yes
+    in_turn measure_full_backup holdfast pgbackrest
+}
+
+cpu_seconds() { cat "${@/%//cpu.stat}" | awk '$1 == "usage_usec" { sum += $2 } END { printf "%.3f", sum / 1e6 }'; }
+
+# A store that has the data would not store it again, so each of Holdfast's full backups gets a new installation.
+measure_full_backup() {
+    local start=$EPOCHREALTIME before
+    if [ "$1" = pgbackrest ]; then
+        before=$(cpu_seconds "$CGROUPS/pgbackrest")
+        as_postgres sh -c "echo 0 >$CGROUPS/pgbackrest/cgroup.procs && pgbackrest --stanza=main --type=full --no-archive-check backup"
+        record 'pgbackrest: seconds of a full backup' "$EPOCHREALTIME - $start"
+        record 'pgbackrest: CPU seconds of a full backup' "$(cpu_seconds "$CGROUPS/pgbackrest") - $before"
+        return
+    fi
+    install_holdfast
+    before=$(cpu_seconds "$CGROUPS"/system.slice/holdfast-{agent,controller}.service)
+    holdfast-agent protect postgres --port "${PORTS[holdfast]}" --yes >/root/protect.log
+    record 'holdfast: CPU seconds of a full backup' "$(cpu_seconds "$CGROUPS"/system.slice/holdfast-{agent,controller}.service) - $before"
+    record 'holdfast: seconds of a full backup' "$(
+        holdfastctl get jobs -o json | jq -r '.items[] | select(.kind == "backup") | .finished_at, .started_at' |
+            date -f - +%s.%N | paste -sd -
+    )"
+}
+
+install_holdfast() {
+    if [ -e /root/kit.txt ]; then
+        holdfast-agent protect postgres --port "${PORTS[holdfast]}" --undo --yes >/dev/null
+        systemctl stop 'holdfast-restore@*' holdfast-agent holdfast-controller
+        find /var/lib/holdfast-{controller,agent,agent-scratch} -mindepth 1 -delete
+        rm -rf /etc/holdfast /root/.config/holdfast /root/kit.txt
+    fi
+    holdfastctl setup --recovery-kit /root/kit.txt >/dev/null
     sync
 }
 
