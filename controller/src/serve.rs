@@ -12,8 +12,8 @@ use crate::{
     },
     duties::{
         AlertDuty, AutomaticTests, BaseBackups, Cleanup, Collect, ExtraBackups, GroupExpiry, Groups, Repairs,
-        Retention, RootScrub, Schedules, Scrub, StreamRetention, TestRestores, Tick, Timings,
-        log_clock_steps,
+        Retention, RootScrub, Schedules, Scrub, SecondPrimaries, StreamRetention, TestRestores, Tick,
+        Timings, log_clock_steps,
     },
     duty::{Board, Duty, supervise},
     error::{Error, Result, from_net_error},
@@ -245,6 +245,7 @@ pub(crate) async fn assemble(member: &Arc<LocalMember>, catalog: &Catalog) -> Re
         }),
         Box::new(Schedules::new(hub.clone())),
         Box::new(BaseBackups::new(health.clone()).with_hub(hub.clone())),
+        Box::new(SecondPrimaries(hub.clone())),
         Box::new(ExtraBackups::new(hub.clone())),
         Box::new(Retention::default()),
         Box::new(StreamRetention::default()),

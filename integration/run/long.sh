@@ -73,6 +73,10 @@ test_postgres_version() {
         tests+=(--skip postgres::dump:: --skip recovery::events::day:: --skip recovery::undo::schema::)
     fi
     HOLDFAST_POSTGRES_VERSION=$version end_to_end "PostgreSQL $version" --include-ignored "${tests[@]}"
+    if [ "$version" = 18 ]; then
+        PATH=$HOLDFAST_POSTGRES_DIR/18/bin:$PATH HOLDFAST_POSTGRES_VERSION=18 end_to_end "failovers of PostgreSQL 18" \
+            postgres::replicated::histories::every_time_
+    fi
 }
 
 test_replay() {

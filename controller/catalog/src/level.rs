@@ -67,7 +67,7 @@ pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Ref
         }
         | Command::Audit(AuditChange::LocalOutcome { .. }) => OUTCOMES,
         Command::Registration(RegistrationChange::Member(change))
-            if matches!(change.action, MemberAction::SetTest(_))
+            if matches!(change.action, MemberAction::SetTest(_) | MemberAction::Observe(_))
                 || (view.source(&change.source)?).is_some_and(|source| source.spec.is_some()) =>
         {
             OUTCOMES

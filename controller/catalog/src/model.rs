@@ -64,7 +64,7 @@ pub(crate) use snapshot::UNDO_MIN_MS;
 pub use snapshot::{Lost, Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source::Source;
 pub use source_members::{
-    ClusterNodes, ConfirmedPrimary, MemberAction, MemberChange, NodeIdentity, SharedKeys, TestTimeline,
+    ClusterNodes, ConfirmedPrimary, MemberAction, MemberChange, NodeIdentity, NodeTimeline, SharedKeys,
 };
 pub use source_spec::{FilesSpec, PostgresMethod, PostgresSpec, SourceRestoreSpec, SourceSpec};
 pub use stream::{ExpiredRanges, JournalMode, Streaming};

@@ -12,7 +12,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
-    lineage::lineage_of,
+    lineage::{describe_second_primary, lineage_of},
     scheduling::{Observed, backup_agent},
     selection::newest_base,
 };
@@ -53,18 +53,35 @@ impl Health {
                 evaluation = evaluate(&view, &source, &newest, &server, &tail, self.catalog.now())?;
                 message = evaluation.map(|evaluation| to_wire(name, &evaluation));
                 if let Some(evaluation) = evaluation.filter(|found| found.limit == Limit::EndOfArchive) {
-                    message = self.unfollowed_primary(&source, &evaluation).or(message);
+                    message = self.unstored_promotion(&source, &evaluation).or(message);
                 }
             } else {
                 message = Some(after_reset(&newest));
             }
         }
         // A deleted host's problems cannot be fixed, so do not report them.
-        if !view.is_retired(&source)? {
-            add_concerns(&source, message.as_ref(), evaluation, concerns);
-            concerns.extend(discarded_commits(&view, &source, self.catalog.now())?);
+        if view.is_retired(&source)? {
+            return Ok(message);
         }
-        Ok(message)
+        add_concerns(&source, message.as_ref(), evaluation, concerns);
+        concerns.extend(discarded_commits(&view, &source, self.catalog.now())?);
+        let Some((agent, copy)) = source.second_primary() else {
+            return Ok(message);
+        };
+        let (text, remedy) = describe_second_primary(name, agent, copy);
+        let concern = Concern::new(
+            kinds::second_primary(name),
+            format!("second primary {name}"),
+            name.to_string(),
+            &text,
+        );
+        concerns.push(concern.broken().with_remedy(&remedy));
+        Ok(message.map(|message| v1::Recoverable {
+            reason: node_role::TWO_PRIMARIES.into(),
+            text,
+            remedy,
+            ..message
+        }))
     }
 
     /// The agent that should back up a source now, because WAL was lost with the controller that this one replaces. No
@@ -96,56 +113,37 @@ impl Health {
         Ok(evaluation.map(|evaluation| evaluation.limit))
     }
 
-    /// The result while a member's server accepts writes that the journal does not receive, unless it is a declared test.
-    fn unfollowed_primary(&self, source: &Source, evaluation: &Recoverable) -> Option<v1::Recoverable> {
+    /// The result while a member's server accepts writes that the journal does not receive, and the catalog does not have
+    /// it as a second primary.
+    fn unstored_promotion(&self, source: &Source, evaluation: &Recoverable) -> Option<v1::Recoverable> {
         let name = &source.source;
-        let members = Vec::from_iter(
-            source
-                .agents()
-                .map(|agent| (agent, Observed::of(name, agent, &*self.fleet))),
-        );
-        // An agent that cannot open its stream does not get as far as a decision.
-        let is_promoted = |member: &Observed| {
-            member.role() == node_role::PRIMARY
-                && !member.is_streaming
-                && (member.node.as_ref()).is_some_and(|node| node.timeline > evaluation.timeline.get())
+        let unstored_timeline = |agent: &Name| {
+            let member = Observed::of(name, agent, &*self.fleet);
+            if let Some(own) = member.unfollowed_timeline() {
+                let is_known = [&source.nodes.copies, &source.nodes.tests]
+                    .iter()
+                    .any(|all| all.get(agent) == Some(&own));
+                return (!is_known).then_some(own.timeline);
+            }
+            // An agent that cannot open its stream does not get as far as a decision.
+            let is_waiting =
+                member.role() == node_role::PRIMARY && !member.is_streaming && source.agents().count() > 1;
+            Some(member.node?.timeline).filter(|timeline| is_waiting && *timeline > evaluation.timeline.get())
         };
-        let (agent, member) = members
-            .iter()
-            .find(|(agent, member)| match member.unfollowed_timeline() {
-                Some(timeline) => source.nodes.tests.get(*agent) != Some(&timeline),
-                None => members.len() > 1 && is_promoted(member),
-            })?;
-        let timeline = member.node.as_ref()?.timeline;
-        let (reason, text, remedy) = if member.role() == node_role::COPY {
-            (
-                node_role::TWO_PRIMARIES,
-                format!(
-                    "recoverable only without the commits on {agent}, which is a second primary on timeline {timeline}"
-                ),
-                format!(
-                    "if it is the real primary, run `holdfastctl agent set-primary {name} {agent}`; if it is a test, run \
-                     `holdfastctl agent set-test {name} {agent}`; otherwise, stop it or make it a standby"
-                ),
-            )
-        } else {
-            (
-                node_role::PROMOTED,
-                format!(
-                    "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL \
-                     is not stored yet"
-                ),
-                format!(
-                    "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
-                ),
-            )
-        };
+        let (agent, timeline) = source
+            .agents()
+            .find_map(|agent| Some((agent, unstored_timeline(agent)?)))?;
         Some(v1::Recoverable {
             source: name.to_string(),
             until: evaluation.until,
-            reason: reason.into(),
-            text,
-            remedy,
+            reason: node_role::PROMOTED.into(),
+            text: format!(
+                "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL is \
+                 not stored yet"
+            ),
+            remedy: format!(
+                "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
+            ),
         })
     }
 
@@ -194,7 +192,6 @@ fn add_concerns(
     if let Some(message) = message.filter(|message| !message.remedy.is_empty()) {
         let is_promoted = message.reason == node_role::PROMOTED;
         let kind = match limit {
-            _ if message.reason == node_role::TWO_PRIMARIES => kinds::second_primary(name),
             _ if is_promoted => kinds::wal_alert(name),
             None | Some(Limit::EndOfArchive) => kinds::backup_needed(name),
             Some(Limit::NoArchive | Limit::ArchivingOff) => kinds::wal_not_archived(name),

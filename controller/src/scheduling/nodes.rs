@@ -3,7 +3,7 @@
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{Source, TestTimeline},
+        model::{NodeTimeline, Source},
     },
     error::Result,
     fleet::{Fleet, queue_of},
@@ -55,12 +55,18 @@ impl Observed {
     }
 
     /// The timeline of a server whose history the journal has not accepted.
-    pub fn unfollowed_timeline(&self) -> Option<TestTimeline> {
+    pub fn unfollowed_timeline(&self) -> Option<NodeTimeline> {
         let node = self.node.as_ref().filter(|node| node.is_unfollowed)?;
-        (!self.is_streaming).then_some(TestTimeline {
+        (!self.is_streaming).then_some(NodeTimeline {
             timeline: node.timeline,
             forked_at: node.forked_at,
         })
+    }
+
+    /// That timeline, once the server's agent has found that another primary is running.
+    pub fn copy_timeline(&self) -> Option<NodeTimeline> {
+        self.unfollowed_timeline()
+            .filter(|_| self.role() == node_role::COPY)
     }
 
     /// Whether this is a standby that receives the WAL of `primary`, and has replayed all but its last seconds.

@@ -134,8 +134,11 @@ impl Server {
     /// Creates a standby that streams from this server, without starting it.
     #[must_use]
     pub fn standby(&self, base: &Path, name: &str) -> Self {
-        let standby = Self::at(&base.join(name), &base.join(format!("{name}.socket")));
-        let mut command = self.client("pg_basebackup");
+        let mut standby = Self::at(&base.join(name), &base.join(format!("{name}.socket")));
+        if self.has_clients() {
+            standby.programs.clone_from(&self.programs);
+        }
+        let mut command = self.own_client("pg_basebackup");
         command
             .args([
                 "--write-recovery-conf",
@@ -417,7 +420,22 @@ impl Server {
 
     /// A command that runs a PostgreSQL client program against this server.
     pub fn client(&self, name: &str) -> Command {
-        let mut command = program(name);
+        self.connected(program(name))
+    }
+
+    /// Like `client`, with a program of the server's version if it has one.
+    pub fn own_client(&self, name: &str) -> Command {
+        match self.has_clients() {
+            true => self.connected(program_in(&self.programs, name)),
+            false => self.client(name),
+        }
+    }
+
+    fn has_clients(&self) -> bool {
+        self.programs.join("pg_basebackup").exists()
+    }
+
+    fn connected(&self, mut command: Command) -> Command {
         command
             .env("PGHOST", &self.socket)
             .env("PGPORT", self.port())

@@ -98,6 +98,13 @@ pub(super) async fn select(
     let follows_survivor = options
         .timeline
         .is_none_or(|timeline| timeline == TargetTimeline::Latest);
+    let is_latest = deadline.is_none() && target.is_none_or(|target| *target == RecoveryTarget::Latest);
+    if is_latest && follows_survivor && !options.accept_loss && !options.standby {
+        summary
+            .recoverable
+            .as_ref()
+            .map_or(Ok(()), refuse_unfollowed_primary)?;
+    }
     let mut later = Vec::new();
     for next in (generation.0 + 1..=current.0).take_while(|_| follows_survivor) {
         let next = Archive::list(cluster, source, Generation(next)).await?;
@@ -125,10 +132,6 @@ pub(super) async fn select(
                 .warn(format!("WAL was refused from {since} until the reset at {until}"));
         }
     } else if let Some(recoverable) = summary.recoverable.filter(|_| later.is_empty()) {
-        let is_latest = deadline.is_none() && target.is_none_or(|target| *target == RecoveryTarget::Latest);
-        if is_latest && follows_survivor && !options.accept_loss && !options.standby {
-            refuse_unfollowed_primary(&recoverable)?;
-        }
         // `recoverable` describes how far the archive reaches. It has a `remedy` only if the archive has a problem.
         if archive.is_empty() {
             cluster.notices.warn(format!(

@@ -66,6 +66,17 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange
             source.nodes.confirmed = Some(ConfirmedPrimary { agent, timeline, at });
             source.is_served_by(&change.agent)
         }
+        MemberAction::Observe(timeline) => {
+            source
+                .nodes
+                .copies
+                .retain(|member, _| member != agent && before.is_served_by(member));
+            source
+                .nodes
+                .copies
+                .extend(timeline.map(|timeline| (agent.clone(), timeline)));
+            source.is_served_by(agent)
+        }
         MemberAction::SetTest(timeline) => {
             source.nodes.tests.retain(|member, _| before.is_served_by(member));
             source.nodes.tests.insert(agent.clone(), *timeline);

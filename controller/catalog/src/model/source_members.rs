@@ -1,6 +1,6 @@
 //! Records of the hosts that share a source, because their servers belong to one replicated cluster.
 
-use super::{Agent, is_zero};
+use super::{Agent, Source, is_zero};
 use holdfast_core::{Name, SourceRef, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -15,9 +15,22 @@ pub struct ClusterNodes {
     pub applicants: Vec<Name>,
     /// The server that an administrator has declared to be the primary.
     pub confirmed: Option<ConfirmedPrimary>,
+    /// The members whose servers were last seen as second primaries. This outlasts the connections of their agents.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub copies: BTreeMap<Name, NodeTimeline>,
     /// The members whose servers an administrator has declared to be tests, each with the timeline of that test.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub tests: BTreeMap<Name, TestTimeline>,
+    pub tests: BTreeMap<Name, NodeTimeline>,
+}
+
+impl Source {
+    /// A member whose server is a second primary that no administrator has declared a test, and its timeline.
+    pub fn second_primary(&self) -> Option<(&Name, &NodeTimeline)> {
+        let mut copies = self.nodes.copies.iter();
+        copies.find(|(agent, timeline)| {
+            self.is_served_by(agent) && self.nodes.tests.get(*agent) != Some(*timeline)
+        })
+    }
 }
 
 impl ClusterNodes {
@@ -49,7 +62,7 @@ pub struct ConfirmedPrimary {
 
 /// The timeline of a second primary. A declaration does not apply to another promotion of the same server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TestTimeline {
+pub struct NodeTimeline {
     pub timeline: u32,
     pub forked_at: u64,
 }
@@ -94,7 +107,9 @@ pub enum MemberAction {
     /// An administrator declares the host's server to be the primary.
     SetPrimary { timeline: u32 },
     /// An administrator declares the host's server to be a test, whose commits need no backup.
-    SetTest(TestTimeline),
+    SetTest(NodeTimeline),
+    /// The leader has seen that the host's server is a second primary, or that it is none any more.
+    Observe(Option<NodeTimeline>),
 }
 
 impl MemberChange {
@@ -106,6 +121,7 @@ impl MemberChange {
             MemberAction::Remove => "source.remove-member",
             MemberAction::SetPrimary { .. } => "source.set-primary",
             MemberAction::SetTest(_) => "source.set-test",
+            MemberAction::Observe(_) => "source.observe-member",
         };
         (action, format!("{} (agent {})", self.source, self.agent))
     }

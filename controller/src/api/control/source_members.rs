@@ -252,7 +252,12 @@ impl Control {
             }
             ("remove", None) => MemberAction::Remove,
             (action @ ("set-primary" | "set-test"), None) => {
-                let Some(timeline) = Observed::of(&source, &agent, &*self.fleet).unfollowed_timeline() else {
+                let stored = self.catalog.read().await?.source(&source)?;
+                let recorded = stored.and_then(|stored| stored.nodes.copies.get(&agent).copied());
+                let Some(timeline) = Observed::of(&source, &agent, &*self.fleet)
+                    .unfollowed_timeline()
+                    .or(recorded)
+                else {
                     return Err(Error::conflict(format!(
                         "agent {agent} reports no second primary of {source}; see `holdfastctl check {source}`"
                     )));

@@ -10,9 +10,9 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    lineage::lineage_of,
+    lineage::{continuations, describe_second_primary, lineage_of},
 };
-use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, timestamp};
+use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, timestamp};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
@@ -44,7 +44,8 @@ pub(super) fn select(
         .take(BASE_CANDIDATES_MAX)
         .collect();
     for &index in &examined {
-        choice.inputs[index].candidate.gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
+        choice.inputs[index].candidate.gap =
+            is_dead_end(view, tails, source, &choice.snapshots[index], bounds)?;
         if choice.inputs[index].candidate.is_sound(choice.rule) {
             break;
         }
@@ -96,7 +97,15 @@ pub(super) fn recovery_target(
     let (source, bounds) = (restore.source, restore.bounds);
     let name = &source.source;
     let generation = Generation::of_snapshot(snapshot.sequence);
-    let streamed_until = streamed_wal(view, tails, snapshot, bounds.known_until, |_| true)?.last_time();
+    let streamed_until = streamed_wal(
+        view,
+        tails,
+        &snapshot.source,
+        generation,
+        bounds.known_until,
+        |_| true,
+    )?
+    .last_time();
     let has_archive =
         streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
     // Even stopping at the end of the backup needs PostgreSQL recovery: the server needs a new timeline, or it would
@@ -105,13 +114,32 @@ pub(super) fn recovery_target(
     if restore.replay == Replay::Snapshot {
         return Ok(end_of_backup);
     }
+    // A step that names a timeline stays in the backup's generation.
+    let follows_survivor = restore.settings.timeline.is_none();
+    let later = continuations(view, source, generation)?;
+    let last = later
+        .last()
+        .filter(|_| follows_survivor)
+        .map_or(generation, |(last, _)| *last);
+    let streamed_until =
+        streamed_until.max(streamed_wal(view, tails, name, last, bounds.known_until, |_| true)?.last_time());
+    if let Some((agent, copy)) = source.second_primary()
+        && follows_survivor
+        && bounds.target.is_none()
+        && !restore.settings.accept_loss
+    {
+        let (text, remedy) = describe_second_primary(name, agent, copy);
+        return Err(Error::conflict(format!(
+            "{name} is {text}; {remedy}; to restore without that server's commits, set `accept_loss: true` in the step"
+        )));
+    }
     // The time of the newest WAL after the backup, whether it was archived as a segment or streamed.
     let archived_until = (segments(view, snapshot, bounds.known_until)?.iter())
         .map(|file| written_at(file).min(file.at))
         .chain(streamed_until.filter(|until| *until >= snapshot.started_at))
         .max();
     let needs_whole_archive = bounds.target.is_none_or(|target| Some(target) > archived_until);
-    if generation != source.generation() {
+    if last != source.generation() {
         warnings.push(format!(
             "the journal of {name} was reset after this backup; WAL archived after the reset is not recovered"
         ));
@@ -147,6 +175,7 @@ pub(super) fn replayed_until(
     snapshot: &Snapshot,
     replayed: ReplayedWal,
 ) -> Result<UnixMillis> {
+    let generation = Generation::of_snapshot(snapshot.sequence);
     let segments = segments(view, snapshot, UnixMillis::MAX)?;
     // Estimate how far the host's clock is ahead of catalog time. The backup began after its session opened, so the
     // difference between the two start times is an upper bound for the offset at that moment.
@@ -157,7 +186,12 @@ pub(super) fn replayed_until(
         .map(|file| written_at(file).saturating_sub(file.at))
         .fold(offset_at_backup, u64::max);
     let last_arrival = (segments.iter().map(|file| file.at))
-        .chain(streamed_wal(view, tails, snapshot, UnixMillis::MAX, |_| true)?.last_time())
+        .chain(
+            streamed_wal(view, tails, &snapshot.source, generation, UnixMillis::MAX, |_| {
+                true
+            })?
+            .last_time(),
+        )
         .fold(snapshot.finished_at, u64::max);
     Ok(replayed.until.saturating_sub(clock_offset).min(last_arrival))
 }
@@ -184,7 +218,18 @@ fn check_spools(source: &Source, is_accepted: bool, warnings: &mut Vec<String>) 
 }
 
 /// Whether replay from `snapshot` stops at a WAL gap or on an abandoned timeline.
-fn is_dead_end(view: &impl Queries, tails: &TailSpans, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
+fn is_dead_end(
+    view: &impl Queries,
+    tails: &TailSpans,
+    source: &Source,
+    snapshot: &Snapshot,
+    bounds: Bounds,
+) -> Result<bool> {
+    let later = continuations(view, source, Generation::of_snapshot(snapshot.sequence))?;
+    let end = Lsn(snapshot.wal.as_ref().map_or(0, |wal| wal.stop_lsn));
+    if later.iter().any(|(_, inheritance)| end > inheritance.fork) {
+        return Ok(true);
+    }
     // Forks and gaps after the target do not matter.
     let found = recoverable_from(view, tails, snapshot, bounds.finished_by())?;
     Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
@@ -200,11 +245,12 @@ pub(super) fn recoverable_from(
     let Some(wal) = snapshot.wal.clone() else {
         return Ok(None);
     };
+    let generation = Generation::of_snapshot(snapshot.sequence);
     let damaged = view.damaged_pages(&snapshot.source)?;
     let is_intact = |file: &JournalFile| !damaged.contains(&file.page);
     let mut segments = segments(view, snapshot, until)?;
     segments.retain(is_intact);
-    let streamed = streamed_wal(view, tails, snapshot, until, is_intact)?;
+    let streamed = streamed_wal(view, tails, &snapshot.source, generation, until, is_intact)?;
     let archive = ArchiveState {
         last_at: segments
             .iter()
@@ -220,8 +266,7 @@ pub(super) fn recoverable_from(
                 at: file.at,
             })
             .collect(),
-        lineage: lineage_of(view, &snapshot.source, Generation::of_snapshot(snapshot.sequence))?
-            .before_rollbacks_after(until),
+        lineage: lineage_of(view, &snapshot.source, generation)?.before_rollbacks_after(until),
         ..ArchiveState::default()
     };
     let backup = BaseBackup {
@@ -256,11 +301,11 @@ pub(super) fn segments(
 fn streamed_wal(
     view: &impl Queries,
     tails: &TailSpans,
-    snapshot: &Snapshot,
+    source: &SourceRef,
+    generation: Generation,
     until: UnixMillis,
     is_included: impl Fn(&JournalFile) -> bool,
 ) -> Result<StreamedWal> {
-    let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
     let mut ranges = tails.get(source, generation);
     ranges.retain(|range| range.last_time <= until);
     let entries = paged(|after, limit| view.journal_files(source, generation, after, limit))

@@ -2,6 +2,7 @@
 
 mod failovers;
 mod histories;
+mod history_readers;
 mod hosts;
 mod ledger;
 mod patroni;

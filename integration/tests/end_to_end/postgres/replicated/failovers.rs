@@ -73,7 +73,7 @@ impl Outage {
 }
 
 /// Runs `protect` on every node, and then the one command that the last run prints.
-fn protect(patroni: &Patroni) -> Hosts {
+pub(super) fn protect(patroni: &Patroni) -> Hosts {
     let hosts = Hosts::start(&NAMES[..patroni.nodes.len()]);
     let mut advice = String::new();
     for (index, node) in patroni.nodes.iter().enumerate() {

@@ -2,7 +2,7 @@
 
 use super::{
     hosts::Hosts,
-    setup::{NOTES, SOURCE, await_true, follow, note, primary, standby},
+    setup::{NOTES, SOURCE, VERSION_VARIABLE, await_true, follow, note, primary, standby},
 };
 use crate::sources::verdicts::recover;
 use holdfast_integration::{
@@ -17,7 +17,7 @@ const NAMES: [&str; 3] = ["db1", "db2", "db3"];
 const MARGIN: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+pub(super) enum Step {
     Switchover,
     /// A crash after a commit that no standby has received. The former primary is rewound.
     Failover,
@@ -28,7 +28,7 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Outage {
+pub(super) enum Outage {
     None,
     Controller,
     /// The agent of the server that is promoted first.
@@ -43,17 +43,17 @@ const STEPS: [Step; 4] = [
 ];
 const OUTAGES: [Outage; 4] = [Outage::None, Outage::None, Outage::Controller, Outage::Agent];
 
-struct History {
-    hosts: Hosts,
-    servers: Vec<Server>,
-    primary: usize,
+pub(super) struct History {
+    pub hosts: Hosts,
+    pub servers: Vec<Server>,
+    pub primary: usize,
     /// Each commit, with a time at which it was the newest.
-    commits: Vec<(String, Timestamp)>,
-    base: tempfile::TempDir,
+    pub commits: Vec<(String, Timestamp)>,
+    pub base: tempfile::TempDir,
 }
 
 impl History {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let base = Server::base();
         let mut first = primary(base.path());
         first.execute("ALTER SYSTEM SET wal_log_hints = on");
@@ -77,7 +77,7 @@ impl History {
         this
     }
 
-    fn commit(&mut self, index: usize) {
+    pub(super) fn commit(&mut self, index: usize) {
         let text = format!("c{}", self.commits.len());
         note(&self.servers[index], &text);
         let now = Timestamp::try_from(holdfast_core::now()).unwrap();
@@ -90,14 +90,14 @@ impl History {
     }
 
     /// Waits until protection has resumed, and every node is ready.
-    fn settle(&self) {
+    pub(super) fn settle(&self) {
         self.hosts.await_protected(SOURCE, NAMES[self.primary]);
         for name in NAMES {
             self.hosts.await_node(name, "ready", true);
         }
     }
 
-    fn promote(&mut self, index: usize) {
+    pub(super) fn promote(&mut self, index: usize) {
         self.servers[index].execute("SELECT pg_promote()");
         self.primary = index;
         self.commit(index);
@@ -126,7 +126,7 @@ impl History {
     }
 
     fn rewind(&mut self, index: usize) {
-        let mut command = Server::tool("pg_rewind");
+        let mut command = self.servers[index].own_client("pg_rewind");
         command.args([
             "--no-sync",
             "--source-server",
@@ -143,7 +143,7 @@ impl History {
     }
 
     /// Performs a step. `first` is the standby that is promoted first.
-    fn perform(&mut self, step: Step, first: usize, outage: Outage) {
+    pub(super) fn perform(&mut self, step: Step, first: usize, outage: Outage) {
         let old = self.primary;
         let second = 3 - old - first;
         match outage {
@@ -206,7 +206,7 @@ impl History {
     }
 
     /// Restores the latest state and the time of each commit. Only a time in a reported gap may be refused.
-    fn check(&self) {
+    pub(super) fn check(&self) {
         let surviving = self.servers[self.primary].query(NOTES);
         assert_eq!(self.hosts.query_copy(SOURCE, NOTES), surviving);
         let (gaps, mut expected) = (self.hosts.gaps(SOURCE), Vec::new());
@@ -223,7 +223,7 @@ impl History {
     }
 
     /// Restores the discarded commits with the command that `status` advises.
-    fn restore_discarded(&self) -> String {
+    pub(super) fn restore_discarded(&self) -> String {
         let status = self.hosts.ctl("status -o json").text();
         let (_, command) = status.split_once("`holdfastctl restore ").expect(&status);
         self.hosts
@@ -233,7 +233,7 @@ impl History {
 
 #[test]
 fn every_time_restores_the_surviving_commits() {
-    for number in 0..seed::count(1, 100) {
+    for number in 0..seed::count(1, if std::env::var_os(VERSION_VARIABLE).is_some() { 10 } else { 100 }) {
         let mut rng = Rng::part(seed::of_run("histories"), number as u64);
         let mut history = History::start();
         for _ in 0..3 + rng.index(2) {

@@ -5,13 +5,16 @@ use holdfast_integration::{
     harness::{
         Server,
         exit_code::{CONFLICT, FINDINGS},
+        managed::programs,
     },
     wait,
 };
-use std::{fs, io::Write as _, path::Path};
+use std::{env, fs, io::Write as _, path::Path};
 
 pub(super) const SOURCE: &str = "db1/postgres";
 pub(super) const NOTES: &str = "SELECT string_agg(note, ' ' ORDER BY id) FROM notes";
+/// Selects another version than 15. Its programs must also be in `PATH`.
+pub(super) const VERSION_VARIABLE: &str = "HOLDFAST_POSTGRES_VERSION";
 const ROLES: &str = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%'";
 
 pub(super) fn append(server: &Server, file: &str, text: &str) {
@@ -24,7 +27,8 @@ pub(super) fn append(server: &Server, file: &str, text: &str) {
 
 /// Starts a primary that admits no role but `postgres`.
 pub(super) fn primary(base: &Path) -> Server {
-    let mut server = Server::init_small(base, "db1");
+    let major = env::var(VERSION_VARIABLE).map_or(15, |major| major.parse().unwrap());
+    let mut server = Server::init_with(base, "db1", &programs(major), &["--wal-segsize=1"]);
     let rules = "local all postgres trust\nlocal replication postgres trust\n";
     fs::write(server.data().join("pg_hba.conf"), rules).unwrap();
     server.start();
@@ -238,8 +242,16 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
     db2.execute("SELECT pg_promote()");
     note(&db2, "test");
     note(&db1, "real");
-    hosts.await_node("db2", "role", "copy");
+    hosts.await_status("the second primary", |status| status["recoverable"][0]["reason"] == "two-primaries");
+    // It remains known without its agent.
+    hosts.agents.remove("db2");
+    hosts.await_node("db2", "role", "offline");
     let status = hosts.ctl("status --check").expect_code(FINDINGS).text();
+    hosts.cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: db\nsteps: [{{name: db, restore: {{source: {SOURCE}, agent: db1, to: /srv/restored}}}}]\n"
+    ));
+    let check = hosts.ctl("plan check db");
+    assert!(format!("{check:?}").contains("second primary"), "{check:?}");
     let refusal = hosts
         .try_query_copy(SOURCE, NOTES)
         .unwrap_err()
@@ -253,6 +265,8 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
         "real"
     );
     hosts.follow_advice(&status[status.find("holdfastctl agent set-test").expect(&status)..]);
+    hosts.start_agent("db2");
+    hosts.await_node("db2", "role", "copy");
     let _ = hosts.ctl("status --check").ok();
     assert_eq!(hosts.back_up(SOURCE), "db1");
     let _ = hosts
@@ -307,6 +321,7 @@ fn a_promotion_is_reported_until_its_wal_is_stored() {
          current_setting('max_replication_slots')::int - (SELECT count(*)::int FROM pg_replication_slots)) n",
     );
     hosts.start_agent("db2");
+    hosts.await_status("the missing slot", |status| status["source_members"].to_string().contains("cannot keep the agent's slot"));
     hosts.agents.remove("db1");
     db1.stop();
     db2.execute("SELECT pg_promote()");

@@ -35,7 +35,7 @@ use super::{
     server::resolve_data_dir,
 };
 use crate::config::{ClusterConfig, ServerFiles, ServerSettings, cluster_of};
-use concerns::{Findings, finding, leftover_findings, streaming_findings};
+use concerns::{Findings, leftover_findings, streaming_findings};
 use holdfast_core::{
     ErrorKind, Result, SourceRef,
     fault::{self, Origin},
@@ -234,32 +234,23 @@ impl FollowerRun<'_> {
     /// Waits until the server is a primary, because only a primary is streamed. The standby of a source without members
     /// loses its slot, which would retain WAL forever.
     async fn wait_for_primary(&self, host: &PhysicalHost) -> Result<ServerView> {
-        let (mut last_reached, mut is_guarded) = (Instant::now(), false);
+        let mut last_reached = Instant::now();
+        let mut is_guarded = false;
         loop {
             match ServerView::query_with_fallback(&self.settings, &self.slot_name).await {
                 Ok(view) if view.is_standby => {
-                    let mut found = Findings::default();
                     if self.follower.has_members() {
                         if !std::mem::replace(&mut is_guarded, true) {
                             self.guard_slot(&view);
                         }
-                        if let Err(error) = standby_slot::maintain(self.context, &self.slot(), &view).await {
-                            let why = format!(
-                                "a failover could leave a gap, because it cannot be kept on this standby: {error}"
-                            );
-                            let what = format!("slot {}", self.slot_name);
-                            found.warnings.push(finding(
-                                &what,
-                                why,
-                                "check max_replication_slots and max_wal_senders",
-                            ));
-                        }
+                        let maintained = standby_slot::maintain(self.context, &self.slot(), &view).await;
+                        self.follower.standing.lock().slot_failure = maintained.err();
                     } else if view.slot_state != SlotState::Missing {
                         self.slot().release().await?;
                         self.track_slot(host).await;
                     }
                     self.follower.unlogged.clear();
-                    self.record_findings(found, 0);
+                    self.record_findings(Findings::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
                     last_reached = Instant::now();
@@ -489,11 +480,9 @@ impl FollowerRun<'_> {
         if result
             .as_ref()
             .is_err_and(|error| error.kind == ErrorKind::Conflict)
+            && let Ok(lineage) = listing::lineage(self.context).await
         {
-            let stored = listing::lineage(self.context)
-                .await?
-                .newest()
-                .map(|(record, _)| record.timeline);
+            let stored = lineage.newest().map(|(record, _)| record.timeline);
             self.follower.standing.lock().diverged = stored.filter(|stored| *stored < identity.timeline);
         }
         result

@@ -13,7 +13,7 @@ use crate::{
         node,
     },
 };
-use holdfast_core::{ErrorKind, Result, UnixMillis, fault};
+use holdfast_core::{ErrorKind, Fault, Result, UnixMillis, fault};
 use holdfast_engine::follow::FollowerContext;
 use holdfast_net::durable;
 use holdfast_postgres::{Inheritance, Lineage, Lsn, TimelineHistory, TimelineId};
@@ -43,13 +43,15 @@ const CASCADE_MARKER: &str = "cascade";
 const SUCCESSION_FILE: &str = "succession.json";
 const SMALL_FILE_MAX: usize = 256;
 
-/// What the runs of a follower have learnt about its primary.
+/// What the runs of a follower have learnt about its server.
 #[derive(Default)]
 pub(super) struct Standing {
     /// Whether it waits for its turn, or was refused.
     pub is_unfollowed: bool,
     /// A timeline on which its WAL has turned out to differ from the journal's.
     pub diverged: Option<TimelineId>,
+    /// Why it could not keep its slot while it was last a standby.
+    pub slot_failure: Option<Fault>,
 }
 
 /// The beginning of a generation that this agent has started for its server.
@@ -98,9 +100,16 @@ pub(super) async fn report(
             node.earlier_position = positions.pop_front().unwrap_or(0);
         }
         if node.role == node_role::STANDBY {
-            *standing.lock() = Standing::default();
+            let mut standing = standing.lock();
+            standing.is_unfollowed = false;
+            standing.diverged = None;
+            if let Some(error) = standing.slot_failure.as_ref().filter(|_| node.problem.is_empty()) {
+                node.problem =
+                    format!("it cannot keep the agent's slot, so a failover could leave a gap: {error}");
+            }
         } else if node.role == node_role::PRIMARY && is_marked(&context, &node) {
-            (node.role, node.is_unfollowed) = (node_role::COPY.into(), true);
+            node.role = node_role::COPY.into();
+            node.is_unfollowed = true;
         } else {
             node.is_unfollowed = node.role == node_role::PRIMARY && standing.lock().is_unfollowed;
         }
@@ -188,7 +197,8 @@ impl Candidate<'_> {
     /// Waits until it is clear that the server may write the journal. Fails if it is a copy, and after it has started a new
     /// generation.
     pub async fn await_turn(&self) -> Result<Option<Succession>> {
-        let (context, timeline) = (self.context, self.history.timeline());
+        let context = self.context;
+        let timeline = self.history.timeline();
         let agent = &context.state.membership.name;
         let mut noticed_at = None;
         loop {
@@ -200,7 +210,8 @@ impl Candidate<'_> {
             let Some(cluster) = context.cluster_source().await? else {
                 return Ok(None);
             };
-            let (end, lineage) = (context.journal_end().await?, listing::lineage(context).await?);
+            let end = context.journal_end().await?;
+            let lineage = listing::lineage(context).await?;
             let recorded = lineage
                 .newest()
                 .map_or(0, |(record, _)| record.timeline.get().into());
@@ -367,7 +378,7 @@ impl Evidence {
         let is_unanimous = followers == self.others.len();
         let has_majority = !self.had_standbys && followers > rivals.clone().filter(is_follower).count();
         let is_elected = (is_unanimous || has_majority) && !own.standbys.is_empty() && !self.is_overruled;
-        // A standby reconnects to a former primary by itself, so a majority alone does not discard a stored history.
+        // A standby reconnects to a former primary automatically, so a majority alone does not discard a stored history.
         if self.is_confirmed || (is_elected && (is_unanimous || !self.replaces_history)) {
             return Verdict::Primary;
         }

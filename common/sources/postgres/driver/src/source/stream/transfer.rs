@@ -219,7 +219,8 @@ impl Transfer<'_> {
 
     /// The timeline that was streamed last, if the journal has WAL of it that the server's history does not include.
     async fn discarded_timeline(&self) -> Result<Option<TimelineId>> {
-        let (server, streamed) = (self.identity, self.resume.as_ref().map(|resume| resume.position));
+        let server = self.identity;
+        let streamed = self.resume.as_ref().map(|resume| resume.position);
         let streamed = streamed.and_then(|position| Some((timeline_of(position)?, Lsn(position.offset))));
         let recorded = self.lineage.newest().map(|(record, _)| record.timeline);
         let last = recorded.max(streamed.map(|(timeline, _)| timeline));
