@@ -148,6 +148,7 @@ pub(crate) fn resolve(
             },
             accepts_spool_loss: settings.accept_loss || goal.is_host_lost,
             may_end_early: settings.accept_loss || stop_at.is_some(),
+            accepts_suspect: choice::accepts_suspect(&source, settings)?,
         };
         let (mut snapshot, stream_replay) = match (&group_members, stop_at) {
             (Some(snapshots), _) => restore.find_in_group(view, snapshots, warnings)?,
@@ -204,6 +205,8 @@ struct SourceRestore<'a> {
     bounds: Bounds,
     /// Whether the replay of a stream may end before its target. Any earlier state is consistent with the files too.
     may_end_early: bool,
+    /// Whether the step restores a source that has an anomaly or has lost data.
+    accepts_suspect: bool,
     /// Whether WAL that is still in a spool may be left out.
     accepts_spool_loss: bool,
 }
@@ -262,7 +265,7 @@ impl SourceRestore<'_> {
             let replay = self.stream_replay().filter(|_| good.id == snapshot.id);
             return Ok((good, replay));
         }
-        if !choice::accepts_suspect(self.source, self.settings)? {
+        if !self.accepts_suspect {
             choice::refuse_anomaly(view, snapshot, self.settings)?;
         }
         choice::warn_about_member(view, self.source, snapshot, warnings)?;
@@ -276,7 +279,7 @@ impl SourceRestore<'_> {
             && self.replay == Replay::Latest
             && self.source.is_followed()
             && !selects_files;
-        replays_stream.then(|| stream::replay(self.bounds, self.may_end_early))
+        replays_stream.then(|| stream::replay(self, self.may_end_early))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Selects the base snapshot and the replay options for a source with a stream. A base is a snapshot with a stream
 //! position, from which recorded commands can be replayed. The agent verifies both against the signed snapshot.
 
-use super::{Bounds, SourceRestore, choice::SnapshotChoice};
+use super::{SourceRestore, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries,
@@ -32,16 +32,21 @@ pub(super) fn select(
     }
     let (index, plan) = choice.select(warnings)?;
     let options = match plan.stream {
-        StreamUse::ToTarget => Some(replay(restore.bounds, restore.may_end_early)),
-        StreamUse::ToItsEnd => Some(replay(restore.bounds, true)),
+        StreamUse::ToTarget => Some(replay(restore, restore.may_end_early)),
+        StreamUse::ToItsEnd => Some(replay(restore, true)),
         StreamUse::None => None,
     };
     Ok((choice.snapshots.swap_remove(index), options))
 }
 
 /// The JSON of `ReplayOptions` in `holdfast-restore`.
-pub(super) fn replay(bounds: Bounds, accept_loss: bool) -> Value {
-    json!({"until": bounds.target, "accept_loss": accept_loss, "if_possible": true})
+pub(super) fn replay(restore: &SourceRestore<'_>, accept_loss: bool) -> Value {
+    let until = restore.bounds.target;
+    let mut options = json!({"until": until, "accept_loss": accept_loss, "if_possible": true});
+    if restore.accepts_suspect && until.is_none() {
+        options["accept_suspect"] = true.into();
+    }
+    options
 }
 
 /// The time of the last record that can be replayed after a snapshot; `None` if the snapshot is not a base.

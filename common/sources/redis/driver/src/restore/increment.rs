@@ -126,8 +126,7 @@ impl Increment {
         Err(RedisError::not_found(message).into())
     }
 
-    /// Refuses the latest state of a server that a rollback has emptied, and notes any other recent rollback. The step of
-    /// a plan has its own rule for lost data, so it gets only the note.
+    /// Refuses the latest state of a server that a rollback has emptied, and notes any other recent rollback.
     pub fn check_rollback(&self, job: &mut RestoreJob<'_>) -> Result<()> {
         let options = self.options;
         if options.until.is_some() || options.before.is_some() {
@@ -150,13 +149,22 @@ impl Increment {
         };
         let time = exact_time(rollback.noticed_at);
         let advice = format!(
-            "use --before {} to restore the state before that",
+            "use `holdfastctl restore` with --before {} to restore the state before that",
             EventId::Redis(rollback.position)
         );
-        if history.emptied.is_some() && !options.accept_loss && !options.if_possible {
+        // The controller also sets `accept_loss` for a step that has accepted nothing, if its stream may end early.
+        let (is_accepted, acceptance) = if options.if_possible {
+            (
+                options.accept_suspect,
+                "set `if_suspect: newest` in the step (for `host recover`, add --accept-suspect)",
+            )
+        } else {
+            (options.accept_loss, "add --accept-loss")
+        };
+        if history.emptied.is_some() && !is_accepted {
             let message = format!(
                 "the server returned without most of its keys at {time}, and has not regained them; {advice}, or \
-                 --accept-loss to restore the latest state"
+                 {acceptance} to restore the latest state"
             );
             return Err(RedisError::conflict(message).into());
         }

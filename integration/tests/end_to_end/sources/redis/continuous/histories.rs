@@ -6,13 +6,13 @@ use super::{
     format_time,
     group::{Group, protect},
     load::now,
-    recoverable_time, restore, wait_status, wait_stored,
+    new_dir, recoverable_time, restore, wait_status, wait_stored,
 };
 use crate::sources::redis::{SOURCE, assert_reports, ctl};
 use holdfast_integration::{
     harness::{
-        Cluster,
-        exit_code::{CONFLICT, PARTIAL},
+        Cluster, Output,
+        exit_code::{CONFLICT, FAILURE, PARTIAL},
         redis::{AGENT, Client},
     },
     seed::{self, Rng},
@@ -191,6 +191,10 @@ impl History {
         let code = if is_emptied { CONFLICT } else { 0 };
         assert_reports(dry_run(&self.cluster, ""), code, &before);
         assert_eq!(keys_of(&restore(&self.cluster, "--accept-loss").1), remaining);
+        if is_emptied {
+            let _ = self.run_plan("accepted", "if_suspect: newest").ok();
+            assert_reports(self.run_plan("undecided", "replay: latest"), FAILURE, &before);
+        }
         if !is_emptied && !should_undo {
             self.keys = remaining;
             return;
@@ -204,6 +208,17 @@ impl History {
         let _ = ctl(&self.cluster, &undo).ok();
         assert_eq!(keys_of(self.primary()), self.keys);
         wait_stored(&self.cluster);
+    }
+
+    /// Runs a new plan whose only step restores the source with this option.
+    fn run_plan(&self, prefix: &str, option: &str) -> Output {
+        let name = format!("{prefix}{}", self.losses);
+        let dir = new_dir(&self.cluster);
+        let step = format!("{{source: {SOURCE}, agent: {AGENT}, to: {dir:?}, {option}}}");
+        self.cluster.apply(&format!(
+            "kind: RecoveryPlan\nname: {name}\nsteps: [{{name: cache, restore: {step}}}]\n"
+        ));
+        ctl(&self.cluster, &format!("plan run {name} -o json"))
     }
 
     fn check_restores(&self) {
