@@ -11,6 +11,7 @@ mod groups;
 mod hooks;
 mod instant;
 mod keys;
+mod lone_standby;
 mod maintenance;
 mod members;
 mod merges;

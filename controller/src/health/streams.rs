@@ -8,6 +8,7 @@ use super::{
     coverage::{Base, Coverage, correct_times},
     follower::{Followers, RecordingState},
     kinds,
+    lone_standby::is_archiving_standby,
 };
 use crate::{
     catalog::{
@@ -17,6 +18,7 @@ use crate::{
         stream_gaps::{Gap, StreamGaps},
     },
     error::Result,
+    lineage::lineage_of,
     scope::Scope,
     wire::reported_gap,
 };
@@ -113,6 +115,12 @@ impl Health {
                 )
             });
             return Ok(None);
+        }
+        if state == "standby" {
+            let newest = lineage_of(view, name, source.generation())?.newest();
+            if is_archiving_standby(source, newest.map(|(branch, _)| branch.timeline.get())) {
+                return Ok(None);
+            }
         }
         let has_stopped = matches!(recording, RecordingState::Failing(..));
         let mut wait_reason = None;

@@ -176,16 +176,17 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
 }
 
 /// Whether the host asks to stream a source that it has registered without streaming, as earlier versions did on a standby.
-/// A source that has a journal was streamed or archived before, so its setting is an administrator's choice.
+/// If a source has a journal, its setting is an administrator's choice, unless `protect` last found a standby.
 fn lacks_stream<R: Read>(cx: &Context<'_, '_, R>, existing: &Source, new: &NewSource) -> Outcome<bool> {
     let (Some(old), Some(wanted)) = (&existing.postgres, &new.postgres) else {
         return Ok(false);
     };
+    let was_standby = (existing.nodes.first.as_ref()).is_some_and(|node| !node.upstream.is_empty());
     Ok(old.streaming.is_none()
         && wanted.streaming.is_some()
         && old.cluster == wanted.cluster
         && old.members.is_empty()
-        && existing.journal.is_none()
+        && (existing.journal.is_none() || was_standby)
         && level::in_force(&*cx.txn)? >= level::OUTCOMES
         && cx.txn.registration(&new.source)?.is_created_by_host)
 }
