@@ -35,9 +35,6 @@ pub(super) fn resolve(
     let no_tails = TailSpans::default();
     let tails = if store.is_some() { &no_tails } else { tails };
     let mut resolved = restore::resolve(view, tails, step, Goal::of(run, name), now, known_until)?;
-    // Controllers with a lower feature level would store the job without its `options`, so their catalogs would differ
-    // from the leader's.
-
     let real_step = real_step(plan, name);
     let mut members = written_members(view, &plan.name, name)?.into_iter();
     for order in &mut resolved.jobs {
@@ -72,6 +69,7 @@ pub(super) fn resolve(
             directory: drill_directory(name, step.group.as_ref().map(|_| &member)),
             snapshot,
             recovery: replay,
+            accept_suspect: stream::accepts_suspect(&order.work),
             paths,
             strip_prefix,
             options: options.unwrap_or_default(),

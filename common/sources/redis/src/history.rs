@@ -107,17 +107,15 @@ impl History {
         let forked_at = primary.number("second_repl_offset").saturating_sub(1);
         let shared = (self.shared_until(primary.text("master_replid"), offset))
             .or(self.shared_until(primary.text("master_replid2"), forked_at));
+        let has_restarted = primary.number("uptime_in_seconds") <= now.saturating_sub(ended_at).div_ceil(1000);
         let has_lost_writes = match shared {
             Some(shared) => shared < self.written_until,
+            // Two failovers or an expired backlog also leave an unknown ID, but only a restart lowers the offset.
+            None if offset >= end && !has_restarted => false,
             None if lacks_most(primary.keys(), self.keys) => true,
             // A server that loads an append-only file forgets its ID and offset, but not its data.
             None if primary.number("aof_enabled") != 0 || self.keys == 0 => false,
-            // Two failovers or an expired backlog also leave an unknown ID, but only a restart lowers the offset.
-            None => {
-                let has_restarted =
-                    primary.number("uptime_in_seconds") <= now.saturating_sub(ended_at).div_ceil(1000);
-                offset < end || (has_restarted && primary.number("rdb_last_load_keys_loaded") == 0)
-            }
+            None => offset < end || primary.number("rdb_last_load_keys_loaded") == 0,
         };
         has_lost_writes.then(|| Rollback {
             position: StreamPosition {
@@ -228,7 +226,8 @@ mod tests {
             ("master_replid2:new second_repl_offset:300", true),
             ("master_replid2:old second_repl_offset:500", true),
             ("", false),
-            ("db0:keys=4", true),
+            ("db0:keys=4", false),
+            ("db0:keys=4 uptime_in_seconds:5 aof_enabled:1", true),
             ("master_repl_offset:0", true),
             ("master_repl_offset:0 aof_enabled:1", false),
             ("master_repl_offset:0 aof_enabled:1 db0:keys=0", true),

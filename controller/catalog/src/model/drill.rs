@@ -15,6 +15,9 @@ pub struct DrillRestoreSpec {
     pub snapshot: SnapshotId,
     /// The point to which PostgreSQL or Redis recovers; `None` for the end of the backup.
     pub recovery: Option<RecoverySpec>,
+    /// Replay a stream to its end even if the source has lost most of its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_suspect: bool,
     /// Restore only these files.
     pub paths: Vec<String>,
     /// The snapshot path whose contents are restored directly into the target; empty if none is stripped.

@@ -79,20 +79,28 @@ fn spans(view: &impl Queries, tails: &TailSpans, source: &Source) -> Result<Vec<
     Ok(spans)
 }
 
-/// The time at which a job stops replaying a stream, if it has a target.
-pub(crate) fn target_of(work: &JobWork) -> Option<UnixMillis> {
+/// The options that [`replay`] has given a job; `None` if it replays no stream.
+fn replay_of(work: &JobWork) -> Option<Value> {
     let JobWork::RestoreSource(spec) = work else {
         return None;
     };
-    serde_json::from_str::<Value>(&spec.options).ok()?["replay"]["until"].as_u64()
+    let mut options = serde_json::from_str::<Value>(&spec.options).ok()?;
+    Some(options.get_mut("replay")?.take()).filter(Value::is_object)
+}
+
+/// The time at which a job stops replaying a stream, if it has a target.
+pub(crate) fn target_of(work: &JobWork) -> Option<UnixMillis> {
+    replay_of(work)?["until"].as_u64()
 }
 
 /// Whether a job replays a stream.
 pub(crate) fn replays(work: &JobWork) -> bool {
-    let JobWork::RestoreSource(spec) = work else {
-        return false;
-    };
-    serde_json::from_str::<Value>(&spec.options).is_ok_and(|options| options["replay"].is_object())
+    replay_of(work).is_some()
+}
+
+/// Whether a job replays the stream of a source that has lost most of its data.
+pub(crate) fn accepts_suspect(work: &JobWork) -> bool {
+    replay_of(work).is_some_and(|options| options["accept_suspect"] == true)
 }
 
 /// The time before which the agent restored every command. The agent reports it as the text of a finding in the job's

@@ -83,8 +83,7 @@ fn replay_options(snapshot: &Snapshot, work: &DrillRestoreWork) -> Result<Option
     };
     let mut options = ReplayOptions {
         if_possible: true,
-        // A drill's job does not specify what its step accepts.
-        accept_suspect: true,
+        accept_suspect: work.accept_suspect,
         ..ReplayOptions::default()
     };
     if spec.target == "time" {

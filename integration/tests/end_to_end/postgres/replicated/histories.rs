@@ -103,7 +103,7 @@ impl History {
         self.commit(index);
     }
 
-    fn detach(&self, index: usize) {
+    pub(super) fn detach(&self, index: usize) {
         self.servers[index].set("primary_conninfo", "");
         await_true(
             &self.servers[index],
@@ -125,7 +125,7 @@ impl History {
         follow(server, primary);
     }
 
-    fn rewind(&mut self, index: usize) {
+    pub(super) fn rewind(&mut self, index: usize) {
         let mut command = self.servers[index].own_client("pg_rewind");
         command.args([
             "--no-sync",
@@ -137,7 +137,7 @@ impl History {
         self.rejoin(index);
     }
 
-    fn recreate(&mut self, index: usize) {
+    pub(super) fn recreate(&mut self, index: usize) {
         fs::remove_dir_all(self.servers[index].data()).unwrap();
         self.servers[index] = standby(&self.servers[self.primary], NAMES[index]);
     }
