@@ -16,12 +16,22 @@ const FILES_MAX: usize = 2_000_000;
 
 /// Loads the complete journal that continues from an opened snapshot.
 pub async fn journal(source: &SourceRef, opened: &OpenSnapshot, keys: &Arc<VaultKeys>) -> Result<Journal> {
+    let generation = Generation::of_snapshot(opened.snapshot.root().clear.sequence);
+    of_generation(source, opened, keys, generation).await
+}
+
+/// Loads any generation of the journal, from the store of an opened snapshot.
+pub async fn of_generation(
+    source: &SourceRef,
+    opened: &OpenSnapshot,
+    keys: &Arc<VaultKeys>,
+    generation: Generation,
+) -> Result<Journal> {
     let OpenSnapshot {
         snapshot,
         connections,
         store,
     } = opened;
-    let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
     let reader = snapshot.reader().clone();
     list(
         source,
@@ -40,25 +50,11 @@ pub async fn with_successors(
     opened: &OpenSnapshot,
     keys: &Arc<VaultKeys>,
 ) -> Result<Journal> {
-    let OpenSnapshot {
-        snapshot,
-        connections,
-        store,
-    } = opened;
-    let first = journal(source, opened, keys).await?;
+    let own = Generation::of_snapshot(opened.snapshot.root().clear.sequence);
+    let first = of_generation(source, opened, keys, own).await?;
     let mut later = Vec::new();
-    let own = Generation::of_snapshot(snapshot.root().clear.sequence);
     for generation in std::iter::successors(own.next(), |generation| generation.next()) {
-        let reader = snapshot.reader().clone();
-        let next = list(
-            source,
-            Some(generation),
-            connections,
-            store.as_ref(),
-            reader,
-            keys,
-        )
-        .await?;
+        let next = of_generation(source, opened, keys, generation).await?;
         if next.files().is_empty() {
             break;
         }

@@ -92,8 +92,9 @@ impl OfflineRepository {
     }
 
     /// Refuses the journal pages after a snapshot whose content is missing, so that a replay treats them like missing
-    /// pages. Reads no pack unless the vault lacks one that the catalog backup lists.
-    pub async fn refuse_incomplete_pages(&mut self, snapshot: &Snapshot) -> Result<()> {
+    /// pages. That includes the `continuations` generations that continue its journal. Reads no pack unless the vault
+    /// lacks one that the catalog backup lists.
+    pub async fn refuse_incomplete_pages(&mut self, snapshot: &Snapshot, continuations: usize) -> Result<()> {
         let journal = journal_of(snapshot.root());
         let packs = StoreSource::list(&*self.store).await?;
         let stored: HashSet<u64> = packs.iter().map(|pack| pack_mark(&pack.id, pack.len)).collect();
@@ -111,7 +112,10 @@ impl OfflineRepository {
         let source = StoreSource::lazy(Arc::clone(&self.store), journal.vault, packs);
         let mut complete_nodes = IdSet::default();
         let mut incomplete = Vec::new();
-        for page in self.pages_in(&journal) {
+        let later = self.journals_after(&journal);
+        let generations = std::iter::once(&journal).chain(later.iter().take(continuations));
+        let pages = Vec::from_iter(generations.flat_map(|id| self.pages_in(id)));
+        for page in pages {
             let is_later = page.clear.snapshot > snapshot.root().clear.snapshot;
             if is_later && !is_complete(&source, page, &mut complete_nodes).await? {
                 incomplete.push(page.clear.snapshot);

@@ -62,12 +62,12 @@ impl OfflineRepository {
         })
     }
 
-    /// The lost root objects that are, or may be, later pages of this snapshot's journal. Call [`Self::read_journal`]
-    /// first.
-    pub fn lost_pages_after(&self, snapshot: &Snapshot) -> Vec<SnapshotId> {
+    /// The lost root objects that are, or may be, later pages of this snapshot's journal, or of the `continuations`
+    /// generations that continue it. Call [`Self::read_journal`] first.
+    pub fn lost_pages_after(&self, snapshot: &Snapshot, continuations: usize) -> Vec<SnapshotId> {
         let clear = &snapshot.root().clear;
-        let generation = journal_of(snapshot.root()).generation;
-        // The pages after a reset belong to another journal.
+        let generation = journal_of(snapshot.root()).generation + continuations as u64;
+        // The pages after any other reset belong to another history.
         let next_journal = (self.pages.values())
             .filter(|page| page.clear.source == clear.source && journal_of(page).generation > generation)
             .map(|page| page.clear.snapshot)

@@ -166,7 +166,10 @@ async fn open_chosen(
     if let Ok(snapshot) = &opened {
         selection::set_target(args, repository, snapshot, chosen).await?;
         if is_replay(args)? && !args.target.names_point() {
-            repository.refuse_incomplete_pages(snapshot).await?;
+            let continuations = findings::continuation_count(repository, snapshot);
+            repository
+                .refuse_incomplete_pages(snapshot, continuations)
+                .await?;
         }
     }
     findings::warn_opened(repository);

@@ -62,6 +62,7 @@ pub use server::{
 pub use trial::{StartTrial, TrialReport, try_start};
 pub use wal::streamed_files::WalJournal;
 pub use wal::{
+    generations::continuations,
     recovery::{NO_ARCHIVE, RecoverTo, RecoveryPath, SegmentSet, covered_until, find_recovery_path},
     standby_gap::{StandbyGap, StandbyPosition, standby_gap},
     timelines::followed,

@@ -58,11 +58,21 @@ fn warn(mut lines: impl Iterator<Item = String>) {
     }
 }
 
+/// The number of journal generations that continue the history of a snapshot's own.
+pub(super) fn continuation_count(repository: &OfflineRepository, snapshot: &Snapshot) -> usize {
+    holdfast_driver_postgres::restore::continuations(&repository.journal(snapshot)).count()
+}
+
+/// The lost pages of the history that follows a snapshot.
+pub(super) fn lost_pages(repository: &OfflineRepository, snapshot: &Snapshot) -> Vec<SnapshotId> {
+    repository.lost_pages_after(snapshot, continuation_count(repository, snapshot))
+}
+
 /// Fails if the store lacks, or cannot serve, a part of the journal after this snapshot. A replay to the end would
 /// silently stop before it.
 pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snapshot) -> Result<()> {
     let clear = &snapshot.root().clear;
-    let lost = repository.lost_pages_after(snapshot);
+    let lost = lost_pages(repository, snapshot);
     let is_inaccessible = |refused: &&Refused| {
         let is_named = |id: &SnapshotId| ObjectName::root(&clear.vault, id).as_str() == refused.object;
         refused.cause == Cause::Inaccessible && lost.iter().any(is_named)

@@ -276,8 +276,9 @@ pub(super) async fn set_target(
     }
     if !has_target && (is_cluster || has_stream) {
         // The store may have lost all WAL of a source that archives it.
-        target.latest =
-            has_stream || has_wal(repository, snapshot) || !repository.lost_pages_after(snapshot).is_empty();
+        target.latest = has_stream
+            || has_wal(repository, snapshot)
+            || !super::findings::lost_pages(repository, snapshot).is_empty();
     }
     Ok(())
 }

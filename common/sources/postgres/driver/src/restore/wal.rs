@@ -2,7 +2,7 @@
 
 mod available_wal;
 pub(super) mod directory;
-mod generations;
+pub(super) mod generations;
 pub(super) mod loss;
 pub(super) mod old_wal;
 pub(super) mod placement;

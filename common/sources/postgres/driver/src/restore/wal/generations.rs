@@ -10,13 +10,17 @@ pub(super) fn lineage_of(journal: &Journal) -> Lineage {
     Lineage::new((journal.files().iter()).map(|(name, file)| (name.as_str(), file.kept_at)))
 }
 
+/// The successors of a journal that continue its history, each with what it inherits.
+pub fn continuations(journal: &Journal) -> impl Iterator<Item = (&Journal, Inheritance)> {
+    (journal.successors()).map_while(|later| Some((later, lineage_of(later).inheritance()?.0)))
+}
+
 impl RecoverTo {
     /// The generations through which the recovery continues. A requested timeline is one of the backup's own generation.
     fn continuations(&self) -> impl Iterator<Item = (&Journal, Inheritance)> {
         let is_followed = self.recovery.timeline == TargetTimeline::Latest
             && self.recovery.target != RecoveryTarget::Immediate;
-        let later = self.journal.successors().take_while(move |_| is_followed);
-        later.map_while(|journal| Some((journal, lineage_of(journal).inheritance()?.0)))
+        continuations(&self.journal).take_while(move |_| is_followed)
     }
 
     /// Whether a later generation has replaced the history that a backup is on.
