@@ -7,12 +7,12 @@ use crate::{
 };
 use futures::{StreamExt as _, stream};
 use holdfast_core::{
-    ErrorKind, Fault, Generation, Result, SourceRef, UnixMillis,
+    ErrorKind, Fault, Generation, Result, SnapshotId, SourceRef, UnixMillis,
     fault::{self, invalid, unsupported},
 };
 use holdfast_driver_postgres::{
     events::{WalStop, find_incident, locate_in_wal, scan_wal},
-    restore::{Backup, WalJournal as _},
+    restore::{Backup, SurvivingHistory, TargetTimeline, WalJournal as _},
 };
 use holdfast_job::event::EventId;
 use holdfast_postgres::{Incident, Unresolved};
@@ -62,13 +62,18 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     }
 
     let generation = Generation::of_snapshot(newest.root().clear.sequence);
+    let surviving = history_of(cluster, &newest).await?;
     let summary = journal::journal_summary(cluster, source).await?;
     for closed in summary
         .closed
         .iter()
         .filter(|closed| closed.closed_at > query.since)
     {
-        let side = if closed.generation == generation.0 {
+        let is_included = surviving.has_generation(Generation(closed.generation));
+        if is_included && surviving.has_generation(Generation(closed.generation + 1)) {
+            continue;
+        }
+        let side = if closed.generation >= generation.0 {
             "after"
         } else {
             "before"
@@ -76,15 +81,22 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         let time = short_time(closed.closed_at);
         findings.omit(format!("{side} {time}: the journal was reset then"));
     }
-    rows.retain(|row| latest::is_base(row) && Generation::of_snapshot(row.sequence) == generation);
+    rows.retain(|row| {
+        latest::is_base(row) && surviving.has_generation(Generation::of_snapshot(row.sequence))
+    });
     // The search in WAL looks for earlier runs of a job.
     let history = if backup.is_some() { HISTORY_MS } else { 0 };
     let period = Query {
         since: query.since.saturating_sub(history),
         ..query
     };
-    let snapshots = open_period(&opener, rows, &period, &mut findings).await?;
-    let journal = journal_of(cluster, &newest).await?;
+    let mut snapshots = Vec::new();
+    for snapshot in open_period(&opener, rows, &period, &mut findings).await? {
+        if surviving.applies_to(&snapshot).await? {
+            snapshots.push(snapshot);
+        }
+    }
+    let journal = &surviving.journal;
     let streams = journal.streams();
     if let Some(warning) = streams.tail_warning() {
         findings.omit(warning);
@@ -112,7 +124,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         findings.omit("everything: no WAL is archived or streamed".into());
         return Ok(findings);
     };
-    let mut findings = scan_wal(&journal, &snapshots, &backup, findings, Cache::of_user()).await?;
+    let mut findings = scan_wal(journal, &snapshots, &backup, findings, Cache::of_user()).await?;
     if findings.scanned().is_none_or(|(_, until)| until < query.until) {
         if let Some(spools) = journal::journal(cluster, source, Some(generation))
             .await?
@@ -136,27 +148,77 @@ pub(crate) fn events_of(kind: &str) -> Option<Events<'static>> {
     holdfast_drivers::client(kind)?.events()
 }
 
-/// Checks that a PostgreSQL event is in the WAL of a source, and returns how a restore stops before it.
-pub async fn wal_stop(cluster: &Cluster, source: &SourceRef, event: EventId) -> Result<WalStop> {
-    let rows = visible_snapshots(cluster, source).await?;
-    let newest = open_newest(&Opener::shared(cluster), source, &rows).await?;
-    let (_, stop) = locate(cluster, source, &newest, event).await?;
-    Ok(stop)
+/// How a restore reaches the state just before a PostgreSQL event.
+pub struct RestoreStop {
+    pub stop: WalStop,
+    pub timeline: TargetTimeline,
+    /// The snapshot to start from, if it is of an earlier generation of the journal.
+    pub base: Option<SnapshotId>,
 }
 
-/// Finds a PostgreSQL event in the journal of the source's newest snapshot.
+/// Checks that a PostgreSQL event is in the WAL of a source, and returns how a restore stops before it.
+pub async fn wal_stop(cluster: &Cluster, source: &SourceRef, event: EventId) -> Result<RestoreStop> {
+    let mut rows = visible_snapshots(cluster, source).await?;
+    let opener = Opener::shared(cluster);
+    let newest = open_newest(&opener, source, &rows).await?;
+    let (surviving, stop) = locate(cluster, source, &newest, event).await?;
+    let mut found = RestoreStop {
+        stop,
+        timeline: TargetTimeline::Is(stop.timeline),
+        base: None,
+    };
+    let EventId::Postgres(timeline, mark) = event else {
+        return Err(not_found(source, event));
+    };
+    if !surviving.is_joined() {
+        return Ok(found);
+    }
+    // A timeline's number applies only to the generation of the base.
+    let history = surviving
+        .timeline()
+        .filter(|history| history.timeline() >= timeline);
+    let has_survived = history
+        .as_ref()
+        .is_none_or(|history| history.holds(timeline, mark.lsn));
+    if has_survived {
+        found.timeline = TargetTimeline::Latest;
+    }
+    rows.retain(latest::is_base);
+    for row in &rows {
+        let generation = Generation::of_snapshot(row.sequence);
+        let is_inherited = !surviving.inheritances_after(generation).is_empty();
+        if !surviving.has_generation(generation) || (is_inherited && !has_survived) {
+            break;
+        }
+        let snapshot = opener.open(row).await?;
+        let Some(backup) = Backup::find(&snapshot).await? else {
+            continue;
+        };
+        let is_on_history = !has_survived || history.as_ref().is_none_or(|history| backup.is_on(history));
+        if backup.manifest.stop_lsn <= mark.lsn && is_on_history && surviving.applies_to(&snapshot).await? {
+            found.base = is_inherited.then_some(row.id);
+            return Ok(found);
+        }
+    }
+    Err(
+        fault::not_found(format!("no snapshot of {source} leads to event {event}"))
+            .with_hint(format!("holdfastctl events {source}")),
+    )
+}
+
+/// Finds a PostgreSQL event in the history of the source's newest snapshot.
 async fn locate(
     cluster: &Cluster,
     source: &SourceRef,
     newest: &Snapshot,
     event: EventId,
-) -> Result<(Journal, WalStop)> {
+) -> Result<(SurvivingHistory, WalStop)> {
     let (EventId::Postgres(timeline, mark), Some(backup)) = (event, Backup::find(newest).await?) else {
         return Err(not_found(source, event));
     };
-    let journal = journal_of(cluster, newest).await?;
-    let stop = locate_in_wal(&journal, &backup, timeline, mark).await?;
-    Ok((journal, stop.ok_or_else(|| not_found(source, event))?))
+    let surviving = history_of(cluster, newest).await?;
+    let stop = locate_in_wal(&surviving.journal, &backup, timeline, mark).await?;
+    Ok((surviving, stop.ok_or_else(|| not_found(source, event))?))
 }
 
 /// The transactions of a PostgreSQL incident from `event` on, or only that of `event` if `single` is set.
@@ -169,14 +231,13 @@ pub async fn incident(
     let rows = visible_snapshots(cluster, source).await?;
     let opener = Opener::shared(cluster);
     let newest = open_newest(&opener, source, &rows).await?;
-    let (journal, stop) = locate(cluster, source, &newest, event).await?;
+    let (surviving, stop) = locate(cluster, source, &newest, event).await?;
     let EventId::Postgres(_, mark) = event else {
         return Err(not_found(source, event));
     };
-    let generation = Generation::of_snapshot(newest.root().clear.sequence);
     let mut reason = "no snapshot with complete WAL precedes it";
     for row in &rows {
-        if !latest::is_base(row) || Generation::of_snapshot(row.sequence) != generation {
+        if !latest::is_base(row) || !surviving.has_generation(Generation::of_snapshot(row.sequence)) {
             continue;
         }
         let snapshot = match opener.open(row).await {
@@ -184,7 +245,10 @@ pub async fn incident(
             Err(fault) if matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => continue,
             Err(fault) => return Err(fault),
         };
-        match find_incident(&journal, &snapshot, stop.timeline, mark, single).await? {
+        if !surviving.applies_to(&snapshot).await? {
+            continue;
+        }
+        match find_incident(&surviving.journal, &snapshot, stop.timeline, mark, single).await? {
             None => {}
             Some(Ok(incident)) => return Ok(incident),
             Some(Err(Unresolved::BeganBeforeBackup)) => reason = "it began before the oldest usable snapshot",
@@ -211,6 +275,7 @@ pub async fn incident(
 pub(crate) struct Bases<'c> {
     opener: Opener<'c>,
     rows: Vec<SnapshotRow>,
+    surviving: SurvivingHistory,
 }
 
 impl<'c> Bases<'c> {
@@ -218,19 +283,29 @@ impl<'c> Bases<'c> {
     pub async fn of(cluster: &'c Cluster, source: &SourceRef) -> Result<(Self, Journal)> {
         let (mut rows, opener) = (visible_snapshots(cluster, source).await?, Opener::shared(cluster));
         let newest = open_newest(&opener, source, &rows).await?;
-        rows.retain(|row| {
-            Generation::of_snapshot(row.sequence) == Generation::of_snapshot(newest.root().clear.sequence)
-        });
+        let surviving = history_of(cluster, &newest).await?;
+        rows.retain(|row| surviving.has_generation(Generation::of_snapshot(row.sequence)));
         let order = planner::all_bases(&latest::facts(&rows, latest::Purpose::Restore));
         let rows = order.into_iter().map(|index| rows[index].clone()).collect();
-        Ok((Self { opener, rows }, journal_of(cluster, &newest).await?))
+        let journal = surviving.journal.clone();
+        Ok((
+            Self {
+                opener,
+                rows,
+                surviving,
+            },
+            journal,
+        ))
     }
 }
 
 #[async_trait::async_trait]
 impl Backups for Bases<'_> {
     async fn open(&self, index: usize) -> Option<Result<Snapshot>> {
-        Some(self.opener.open(self.rows.get(index)?).await)
+        Some(match self.opener.open(self.rows.get(index)?).await {
+            Ok(snapshot) => self.surviving.admit(snapshot).await,
+            Err(fault) => Err(fault),
+        })
     }
 }
 
@@ -307,10 +382,11 @@ async fn open_newest(opener: &Opener<'_>, source: &SourceRef, rows: &[SnapshotRo
     }
 }
 
-async fn journal_of(cluster: &Cluster, snapshot: &Snapshot) -> Result<Journal> {
+/// Loads the generations of the journal that form one history with that of a snapshot.
+pub async fn history_of(cluster: &Cluster, snapshot: &Snapshot) -> Result<SurvivingHistory> {
     let root = &snapshot.root().clear;
-    let generation = Generation::of_snapshot(root.sequence);
-    open_journal(cluster, &root.source, root.vault, Some(generation)).await
+    let open = |generation| open_journal(cluster, &root.source, root.vault, Some(generation));
+    SurvivingHistory::load(snapshot, open).await
 }
 
 /// Opens the snapshots within the period and a few before it. `rows` are sorted newest first, and the result oldest

@@ -7,7 +7,10 @@ use holdfast_core::{
     Code, Fault, Result, SnapshotId, SourceRef, StreamPosition, UnixMillis,
     fault::{self, not_found, unsupported},
 };
-use holdfast_driver_postgres::{events::scan_wal, restore::Backup};
+use holdfast_driver_postgres::{
+    events::scan_wal,
+    restore::{Backup, SurvivingHistory},
+};
 use holdfast_engine::{
     blocking::blocking,
     config::{Config, default_scratch},
@@ -37,7 +40,7 @@ pub(super) struct Job<'j> {
     context: &'j JobContext,
     source: &'j SourceRef,
     bases: Vec<SnapshotId>,
-    journal: Journal,
+    surviving: SurvivingHistory,
     login: UndoLogin,
     /// The preferred base.
     newest: Snapshot,
@@ -48,7 +51,10 @@ impl Backups for &Job<'_> {
     async fn open(&self, index: usize) -> Option<Result<Snapshot>> {
         let opened = restore_job::open(self.context, *self.bases.get(index)?).await;
         let checked = opened.and_then(|opened| opened.check_source(self.source).map(|()| opened.snapshot));
-        Some(checked.map_err(|error| Fault::new(error.kind, error.to_string())))
+        Some(match checked {
+            Ok(snapshot) => self.surviving.admit(snapshot).await,
+            Err(error) => Err(Fault::new(error.kind, error.to_string())),
+        })
     }
 }
 
@@ -59,11 +65,11 @@ impl History for Job<'_> {
     }
 
     async fn bases(&self) -> Result<(Box<dyn Backups + Send + '_>, Journal)> {
-        Ok((Box::new(self), self.journal.clone()))
+        Ok((Box::new(self), self.surviving.journal.clone()))
     }
 
     async fn base_before(&self, position: StreamPosition) -> Result<(Snapshot, StreamReader)> {
-        let (streams, mut index) = (self.journal.streams(), 0);
+        let (streams, mut index) = (self.surviving.journal.streams(), 0);
         let precedes = |start| start <= position && streams.span_at(start) == streams.span_at(position);
         while let Some(snapshot) = self.next(&mut index).await? {
             let start = holdfast_drivers::position_of(&snapshot).await?;
@@ -100,12 +106,14 @@ impl<'j> Job<'j> {
             .ok_or_else(|| not_found("the source has no usable snapshot"))?;
         let opened = restore_job::open(context, *first).await?;
         opened.check_source(source)?;
-        let journal = restore_job::journal::journal(source, &opened, &context.state.keys_for(source)).await?;
+        let keys = context.state.keys_for(source);
+        let open = |generation| restore_job::journal::of_generation(source, &opened, &keys, generation);
+        let surviving = SurvivingHistory::load(&opened.snapshot, open).await?;
         Ok(Self {
             context,
             source,
             bases,
-            journal,
+            surviving,
             login,
             newest: opened.snapshot,
         })
@@ -146,9 +154,11 @@ impl<'j> Job<'j> {
         let kind = newest.root().sealed.source_kind();
         let events = kind.and_then(|kind| holdfast_drivers::client(kind.as_str())?.events());
         let scanned = match (Backup::find(newest).await?, events) {
-            (Some(backup), _) => scan_wal(&self.journal, &snapshots, &backup, findings, None).await,
+            (Some(backup), _) => scan_wal(&self.surviving.journal, &snapshots, &backup, findings, None).await,
             (None, Some(Events::Stream(search))) => {
-                search.scan(&self.journal.streams(), snapshots, findings).await
+                search
+                    .scan(&self.surviving.journal.streams(), snapshots, findings)
+                    .await
             }
             _ => {
                 return Err(fault::unsupported(

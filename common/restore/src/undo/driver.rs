@@ -70,7 +70,7 @@ pub trait History: Sync {
     /// The source.
     fn source(&self) -> &SourceRef;
 
-    /// The snapshots of the newest generation, and their journal.
+    /// The snapshots of the surviving history, and their journal.
     async fn bases(&self) -> Result<(Box<dyn Backups + Send + '_>, Journal), Fault>;
 
     /// The snapshot from which a replay reaches `position`, and the streams of its journal.

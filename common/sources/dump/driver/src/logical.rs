@@ -8,7 +8,7 @@ use holdfast_driver_postgres::{
 };
 use holdfast_engine::{
     job_context::JobContext,
-    restore_job::{OpenSnapshot, journal::journal},
+    restore_job::{OpenSnapshot, journal::with_successors},
     sources,
 };
 use holdfast_proto::v1::RecoverySpec;
@@ -39,7 +39,7 @@ pub async fn restorer(
         };
         recover_to = Some(RecoverTo {
             recovery: recovery_target::recovery(&spec, TargetAction::Promote, recovery.inclusive)?,
-            journal: journal(source, opened, &context.state.keys_for(source)).await?,
+            journal: with_successors(source, opened, &context.state.keys_for(source)).await?,
         });
     }
     Ok(Some(Box::new(LogicalRestorer {

@@ -9,7 +9,7 @@ mod listing;
 
 pub use incident::{Found, find_incident, find_selection};
 
-use crate::restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError};
+use crate::restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError, lineage_of};
 use checkpoint::{Checkpoint, Results};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_job::wal::Mark;
@@ -306,7 +306,11 @@ impl Wal {
         };
         let last_in_backup = self.size.number_at(Lsn(manifest.stop_lsn.0.saturating_sub(1)));
         let mut first = self.size.number_at(manifest.start_lsn);
-        let mut checkpoint = Checkpoint::new(self.cache.as_ref(), snapshot, history, findings);
+        // A scan that was saved before the journal was inherited may have followed another timeline of the same number.
+        let inheritance = lineage_of(&self.journal).inheritance();
+        let cache =
+            (self.cache.as_ref()).filter(|_| inheritance.is_none_or(|(_, at)| finished_at(snapshot) > at));
+        let mut checkpoint = Checkpoint::new(cache, snapshot, history, findings);
         // WAL that has expired since must be reported as missing.
         let first_in_journal = last_in_backup + u64::from(!backup.is_of_standby);
         if let Some(saved) =

@@ -60,9 +60,10 @@ pub use server::{
     start,
 };
 pub use trial::{StartTrial, TrialReport, try_start};
+pub(crate) use wal::generations::lineage_of;
 pub use wal::streamed_files::WalJournal;
 pub use wal::{
-    generations::continuations,
+    generations::{SurvivingHistory, continuations},
     recovery::{NO_ARCHIVE, RecoverTo, RecoveryPath, SegmentSet, covered_until, find_recovery_path},
     standby_gap::{StandbyGap, StandbyPosition, standby_gap},
     timelines::followed,

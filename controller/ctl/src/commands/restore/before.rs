@@ -6,12 +6,11 @@ use crate::{
     cluster::Cluster,
 };
 use holdfast_client::{
-    events::{database_of, wal_stop},
+    events::{RestoreStop, database_of, wal_stop},
     restore::RestoreLayout,
 };
 use holdfast_core::{Result, SourceRef, UnixMillis, fault::invalid, shell};
 use holdfast_driver_dump::client as logical;
-use holdfast_driver_postgres::restore::TargetTimeline;
 use holdfast_job::event::EventId;
 use std::sync::Arc;
 
@@ -35,7 +34,10 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
             ));
         }
         EventId::Postgres(_, mark) => {
-            let stop = wal_stop(cluster, &address.source, event).await?;
+            let RestoreStop { stop, timeline, base } = wal_stop(cluster, &address.source, event).await?;
+            if let Some(base) = base.filter(|_| address.at == At::Latest) {
+                address.at = At::Snapshot(base);
+            }
             if let Some(at) = stop.committed_at {
                 Box::pin(refuse_other_database(cluster, &address.source, (event, at), args)).await?;
             }
@@ -49,7 +51,7 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
             args.target.lsn = Some(mark.lsn.to_string());
             args.target.event_time = stop.committed_at;
             args.target.exclusive = true;
-            args.target.timeline = Some(TargetTimeline::Is(stop.timeline));
+            args.target.timeline = Some(timeline);
             if stop.is_prepared && args.server.into.is_none() {
                 cluster.notices.warn(
                     "the event is a prepared transaction, which will still hold its locks in the restored cluster; \
