@@ -19,7 +19,9 @@ use crate::{
 };
 use blobs::BlobCopier;
 use bytes::Bytes;
-use holdfast_core::{ClusterId, ErrorKind, Name, SnapshotId, SourceRef, StoreId, VaultId, limits::ROOT_MAX};
+use holdfast_core::{
+    ClusterId, ErrorKind, Generation, Name, SnapshotId, SourceRef, StoreId, VaultId, limits::ROOT_MAX,
+};
 use holdfast_net::{catalog_copy, keys::SealingRecipient};
 use holdfast_repo::{
     Root, VaultKeys,
@@ -40,7 +42,7 @@ pub struct Export {
     vaults: BTreeMap<VaultId, ExportedVault>,
     /// The snapshots, each with its encoded root.
     snapshots: Vec<(Root, Bytes)>,
-    pages: BTreeMap<TailId, Vec<SnapshotId>>,
+    pages: BTreeMap<TailId, BTreeSet<SnapshotId>>,
 }
 
 struct ExportedVault {
@@ -122,16 +124,19 @@ impl Export {
         exported.copier = Some(copier);
         if root.clear.is_journal {
             replace(&self.store, &ObjectName::root(&vault, &id), encoded).await?;
-            self.pages.entry(journal_of(&root)).or_default().push(id);
+            self.pages.entry(journal_of(&root)).or_default().insert(id);
         } else {
             self.snapshots.push((root, encoded));
         }
         Ok(())
     }
 
-    /// Writes the stream tail of the journal through which `snapshot` recovers.
-    pub fn add_tail(&self, snapshot: &Snapshot, tail: &StreamTail) -> Result<()> {
-        let id = journal_of(snapshot.root());
+    /// Writes the stream tail of a generation of the journal through which `snapshot` recovers.
+    pub fn add_tail(&self, snapshot: &Snapshot, generation: Generation, tail: &StreamTail) -> Result<()> {
+        let id = TailId {
+            generation: generation.0,
+            ..journal_of(snapshot.root())
+        };
         let has_lost_frames = matches!(tail.state, TailState::Damaged(_));
         let bytes = encode_stamped_tail(&id, [0, 0, 0, has_lost_frames.into()], &tail.frames);
         write_tail_file(self.store.path(), &id, &bytes)
@@ -234,23 +239,37 @@ async fn verify_root(verifier: &Verifier, root: Root, reader: &ChunkReader) -> R
 impl VerifiedExport {
     /// The journal through which `snapshot` recovers, as an offline restore reads it from the export.
     pub async fn journal(&self, snapshot: &Snapshot) -> Result<Journal> {
-        let id = journal_of(snapshot.root());
+        let mut id = journal_of(snapshot.root());
         let reader = self.readers.get(&id.vault);
         let reader = reader.ok_or(RestoreError::NoSuchSnapshot(snapshot.root().clear.snapshot))?;
+        let mut roots = BTreeMap::new();
+        let first = self.read_generation(&id, reader, &mut roots).await?;
+        let mut later = Vec::new();
+        id.generation += 1;
+        while self.export.pages.contains_key(&id) {
+            later.push(self.read_generation(&id, reader, &mut roots).await?);
+            id.generation += 1;
+        }
+        Ok(first.with_successors(later))
+    }
+
+    /// Reads one generation. `roots` has the pages of the earlier ones, and receives its own.
+    async fn read_generation(
+        &self,
+        id: &TailId,
+        reader: &ChunkReader,
+        roots: &mut BTreeMap<SnapshotId, Root>,
+    ) -> Result<Journal> {
         let mut pages = Vec::new();
-        for page in self.export.pages.get(&id).into_iter().flatten() {
+        for page in self.export.pages.get(id).into_iter().flatten() {
             pages.push(self.export.read_page(*page, reader).await?);
         }
         pages.sort_by_key(|page| page.clear.sequence);
         let files = files_of(&pages);
-        let roots = LoadedPages(
-            pages
-                .into_iter()
-                .map(|page| (page.clear.snapshot, page))
-                .collect(),
-        );
-        let tail = StreamTail::from_store(self.export.store.path(), &id);
-        Ok(Journal::new(id.source, files, Arc::new(roots), reader.clone()).with_tail(Arc::new(tail), None))
+        roots.extend(pages.into_iter().map(|page| (page.clear.snapshot, page)));
+        let loaded = Arc::new(LoadedPages(roots.clone()));
+        let tail = StreamTail::from_store(self.export.store.path(), id);
+        Ok(Journal::new(id.source.clone(), files, loaded, reader.clone()).with_tail(Arc::new(tail), None))
     }
 
     /// Makes the snapshots visible, and writes the inventory, which is encrypted to the recovery `kit`. Returns the

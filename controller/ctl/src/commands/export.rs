@@ -4,6 +4,7 @@ mod known;
 mod selection;
 
 use crate::{
+    address::At,
     cli::ExportArgs,
     cluster::Cluster,
     commands::{backup::snapshot::parse_time_option, restore::successor},
@@ -13,6 +14,7 @@ use crate::{
 };
 use holdfast_client::{
     data::{Opener, audited},
+    events::history_of,
     journal, latest,
     restore::{RecoveryOptions, Shortfall},
 };
@@ -157,7 +159,10 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
     for text in &args.snapshots {
         let address = text.parse::<Selector>()?.resolve(cluster).await?;
         successor::refuse_latest_of_ended(cluster, &address).await?;
-        let row = cluster.resolve(&address).await?;
+        let mut row = cluster.resolve(&address).await?;
+        if address.at == At::Latest && end != WalEnd::Omitted {
+            row = newest_surviving(cluster, row).await?;
+        }
         addresses.push((address, row.id));
         rows.insert(row.id, row);
     }
@@ -245,6 +250,34 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
     Ok(report)
 }
 
+/// Replaces a snapshot that a failover has discarded with the newest one before it on the surviving history, if any.
+async fn newest_surviving(cluster: &Cluster, newest: SnapshotRow) -> Result<SnapshotRow> {
+    let opener = Opener::shared(cluster);
+    let snapshot = opener.open(&newest).await?;
+    if Backup::find(&snapshot).await?.is_none() {
+        return Ok(newest);
+    }
+    let surviving = history_of(cluster, &snapshot).await?;
+    let timeline = surviving.timeline();
+    let mut older = cluster.snapshots(Some(&newest.source), false).await?;
+    older.retain(|row| latest::is_base(row) && row.sequence < newest.sequence);
+    older.insert(0, newest.clone());
+    for row in older {
+        let snapshot = opener.open(&row).await?;
+        let Some(backup) = Backup::find(&snapshot).await? else {
+            continue;
+        };
+        // A timeline that was never streamed is not in the record.
+        let has_survived = timeline
+            .as_ref()
+            .is_none_or(|history| backup.is_on(history) || backup.manifest.timeline > history.timeline());
+        if has_survived && surviving.applies_to(&snapshot).await? {
+            return Ok(row);
+        }
+    }
+    Ok(newest)
+}
+
 async fn examine(row: SnapshotRow, snapshot: Snapshot) -> Result<Chosen> {
     let backup = Backup::find(&snapshot).await?;
     let start = match &backup {
@@ -278,7 +311,7 @@ fn export_id(snapshots: &[SnapshotId], end: WalEnd) -> StoreId {
     StoreId(id)
 }
 
-/// Exports the journal of snapshots that share one. `group` is not empty.
+/// Exports the journal of snapshots that share one, and the generations that continue it. `group` is not empty.
 async fn add_journal(
     cluster: &Cluster,
     export: &mut Export,
@@ -287,8 +320,21 @@ async fn add_journal(
     problems: &mut Vec<String>,
 ) -> Result<JournalReport> {
     let newest = group.iter().max_by_key(|chosen| chosen.row.sequence);
-    let Chosen { row, snapshot, .. } = newest.ok_or_else(|| internal("no snapshot was chosen"))?;
-    let (source, generation) = (&row.source, Generation::of_snapshot(row.sequence));
+    let Chosen {
+        row,
+        snapshot,
+        backup,
+        ..
+    } = newest.ok_or_else(|| internal("no snapshot was chosen"))?;
+    let source = &row.source;
+    let mut generation = Generation::of_snapshot(row.sequence);
+    let inheritances = match backup {
+        Some(_) => history_of(cluster, snapshot)
+            .await?
+            .inheritances_after(generation),
+        None => Vec::new(),
+    };
+    let last = Generation(generation.0 + inheritances.len() as u64);
     let until = match end {
         // Every snapshot needs the WAL up to its own end.
         WalEnd::Time(time) => Some(time.max(row.finished_millis)),
@@ -296,7 +342,7 @@ async fn add_journal(
             let is_later = |other: &SnapshotRow| {
                 latest::is_base(other)
                     && other.sequence > row.sequence
-                    && Generation::of_snapshot(other.sequence) == generation
+                    && Generation::of_snapshot(other.sequence) <= last
             };
             let all = cluster.snapshots(Some(source), false).await?;
             all.into_iter()
@@ -306,58 +352,76 @@ async fn add_journal(
         }
         WalEnd::Latest | WalEnd::Omitted => None,
     };
-    // The stream tail is read first, because its frames may move into a page during the listing.
-    let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
-    let tail = tail?;
-    let listing = journal::journal(cluster, source, Some(generation)).await?;
-    let spools = listing.open_tail();
-    let archived_until = listing
-        .files
-        .iter()
-        .map(|file| file.kept_millis)
-        .chain(tail.frames.iter().map(|frame| frame.range.last_time))
-        .max();
-    let recoverable_until = archived_until.unwrap_or_default().max(row.finished_millis);
-    if matches!(end, WalEnd::Time(time) if time > recoverable_until) {
-        problems.push(format!(
-            "the archive of {source} ends at {}, before the requested time",
-            short_time(recoverable_until)
-        ));
-    }
-    let files = listing.files.into_iter().map(|file| ListedFile {
-        name: file.name,
-        page: file.page,
-        kept_at: file.kept_millis,
-        written_at: file.written_millis,
-    });
     let starts: Vec<_> = group.iter().filter_map(|chosen| chosen.start).collect();
-    let selection = JournalSelection::new(&files.collect::<Vec<_>>(), &starts, until);
-    // A new opener fetches the keys again, so that they include the epoch of every listed page.
-    let opener = Opener::new(cluster).await?;
-    for page in &selection.pages {
-        let (page, encoded) = opener.page_encoded(source, row.vault, *page).await?;
-        export.add(&page, encoded).await?;
-    }
-    let has_tail = selection.reaches_end && !tail.frames.is_empty();
-    if selection.reaches_end {
-        export.add_tail(snapshot, &tail)?;
-        if let TailState::Damaged(reason) = &tail.state {
-            problems.push(format!("the journal tail of {source} is damaged: {reason}"));
-        }
-        if let Some(spools) = spools {
-            message!(
-                "warning: {source} may have WAL that is not archived yet, and so is not exported: {spools}"
-            );
-        }
-    }
-    let until = until.filter(|_| !selection.reaches_end);
-    Ok(JournalReport {
+    let mut inheritances = inheritances.into_iter();
+    let mut report = JournalReport {
         source: source.clone(),
-        pages: selection.pages.len(),
-        until: until.and_then(output::time),
-        until_millis: until,
-        has_tail,
-    })
+        pages: 0,
+        until: None,
+        until_millis: None,
+        has_tail: false,
+    };
+    loop {
+        // The stream tail is read first, because its frames may move into a page during the listing.
+        let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await?;
+        let listing = journal::journal(cluster, source, Some(generation)).await?;
+        let spools = listing.open_tail();
+        let archived_until = listing
+            .files
+            .iter()
+            .map(|file| file.kept_millis)
+            .chain(tail.frames.iter().map(|frame| frame.range.last_time))
+            .max();
+        let recoverable_until = archived_until.unwrap_or_default().max(row.finished_millis);
+        if generation == last && matches!(end, WalEnd::Time(time) if time > recoverable_until) {
+            problems.push(format!(
+                "the archive of {source} ends at {}, before the requested time",
+                short_time(recoverable_until)
+            ));
+        }
+        let files = Vec::from_iter(listing.files.into_iter().map(|file| ListedFile {
+            name: file.name,
+            page: file.page,
+            kept_at: file.kept_millis,
+            written_at: file.written_millis,
+        }));
+        let mut selection = JournalSelection::new(&files, &starts, until);
+        // Without the next generation, a recovery would take the WAL after its fork for the surviving history.
+        let is_continued = inheritances
+            .next()
+            .zip(backup.as_ref())
+            .is_some_and(|(inheritance, backup)| {
+                selection.reaches_fork(&files, inheritance, backup.manifest.wal_segment_size)
+            });
+        if is_continued {
+            selection = JournalSelection::new(&files, &starts, None);
+        }
+        // A new opener fetches the keys again, so that they include the epoch of every listed page.
+        let opener = Opener::new(cluster).await?;
+        for page in &selection.pages {
+            let (page, encoded) = opener.page_encoded(source, row.vault, *page).await?;
+            export.add(&page, encoded).await?;
+        }
+        report.pages += selection.pages.len();
+        if selection.reaches_end {
+            report.has_tail |= !tail.frames.is_empty();
+            export.add_tail(snapshot, generation, &tail)?;
+            if let TailState::Damaged(reason) = &tail.state {
+                problems.push(format!("the journal tail of {source} is damaged: {reason}"));
+            }
+            if let Some(spools) = spools {
+                message!(
+                    "warning: {source} may have WAL that is not archived yet, and so is not exported: {spools}"
+                );
+            }
+        }
+        if !is_continued {
+            report.until_millis = until.filter(|_| !selection.reaches_end);
+            report.until = report.until_millis.and_then(output::time);
+            return Ok(report);
+        }
+        generation = Generation(generation.0 + 1);
+    }
 }
 
 async fn vault_keys(cluster: &Cluster, chosen: &[Chosen]) -> Result<BTreeMap<VaultId, ExportedKeys>> {

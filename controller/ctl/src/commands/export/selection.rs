@@ -2,7 +2,7 @@
 
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis};
 use holdfast_job::wal::Lsn;
-use holdfast_postgres::{RECORD_PREFIX, SegmentSize, WalFile};
+use holdfast_postgres::{Inheritance, RECORD_PREFIX, SegmentSize, WalFile};
 use std::collections::BTreeSet;
 
 /// The point in a journal at which the replay after a snapshot starts.
@@ -54,6 +54,19 @@ impl ReplayStart {
 }
 
 impl JournalSelection {
+    /// Whether it extends to the WAL that the next generation has replaced.
+    pub fn reaches_fork(&self, files: &[ListedFile], inheritance: Inheritance, size: SegmentSize) -> bool {
+        let is_wal = |name: &str| {
+            StreamRange::from_entry_name(name).is_some()
+                || matches!(
+                    WalFile::parse(name, size),
+                    Ok(WalFile::Segment(_) | WalFile::Partial(_))
+                )
+        };
+        let mut selected = files.iter().filter(|file| self.pages.contains(&file.page));
+        self.reaches_end || selected.any(|file| is_wal(&file.name) && !inheritance.includes(&file.name, size))
+    }
+
     /// Selects the pages for a replay from any of `starts` up to the time `until`, or to the end of the journal.
     ///
     /// The journal is cut by arrival, so the export has what the journal had at one moment. That moment is when
