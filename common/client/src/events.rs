@@ -11,7 +11,7 @@ use holdfast_core::{
     fault::{self, invalid, unsupported},
 };
 use holdfast_driver_postgres::{
-    events::{WalStop, find_incident, locate_in_wal, scan_wal},
+    events::{WalStop, find_incident, locate_in_wal, scan_history},
     restore::{Backup, SurvivingHistory, TargetTimeline, WalJournal as _},
 };
 use holdfast_job::event::EventId;
@@ -90,12 +90,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         since: query.since.saturating_sub(history),
         ..query
     };
-    let mut snapshots = Vec::new();
-    for snapshot in open_period(&opener, rows, &period, &mut findings).await? {
-        if surviving.applies_to(&snapshot).await? {
-            snapshots.push(snapshot);
-        }
-    }
+    let snapshots = open_period(&opener, rows, &period, &mut findings).await?;
     let journal = &surviving.journal;
     let streams = journal.streams();
     if let Some(warning) = streams.tail_warning() {
@@ -124,7 +119,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         findings.omit("everything: no WAL is archived or streamed".into());
         return Ok(findings);
     };
-    let mut findings = scan_wal(journal, &snapshots, &backup, findings, Cache::of_user()).await?;
+    let mut findings = scan_history(&surviving, &snapshots, &backup, findings, Cache::of_user()).await?;
     if findings.scanned().is_none_or(|(_, until)| until < query.until) {
         if let Some(spools) = journal::journal(cluster, source, Some(generation))
             .await?

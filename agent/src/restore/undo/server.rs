@@ -8,7 +8,7 @@ use holdfast_core::{
     fault::{self, not_found, unsupported},
 };
 use holdfast_driver_postgres::{
-    events::scan_wal,
+    events::scan_history,
     restore::{Backup, SurvivingHistory},
 };
 use holdfast_engine::{
@@ -153,20 +153,19 @@ impl<'j> Job<'j> {
         snapshots.sort_by_key(finished_at);
         let kind = newest.root().sealed.source_kind();
         let events = kind.and_then(|kind| holdfast_drivers::client(kind.as_str())?.events());
-        let scanned = match (Backup::find(newest).await?, events) {
-            (Some(backup), _) => scan_wal(&self.surviving.journal, &snapshots, &backup, findings, None).await,
+        match (Backup::find(newest).await?, events) {
+            (Some(backup), _) => scan_history(&self.surviving, &snapshots, &backup, findings, None).await,
             (None, Some(Events::Stream(search))) => {
+                let streams = self.surviving.journal.streams();
                 search
-                    .scan(&self.surviving.journal.streams(), snapshots, findings)
+                    .scan(&streams, snapshots, findings)
                     .await
+                    .map_err(Fault::from)
             }
-            _ => {
-                return Err(fault::unsupported(
-                    "an agent cannot list the events of this source",
-                ));
-            }
-        };
-        scanned.map_err(Fault::from)
+            _ => Err(fault::unsupported(
+                "an agent cannot list the events of this source",
+            )),
+        }
     }
 
     pub async fn undo(&self, mut order: Order, commit: bool) -> Result<Report> {

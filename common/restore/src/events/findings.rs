@@ -5,7 +5,11 @@ use crate::{RestoreError, Result, Snapshot};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, exact_time};
 use holdfast_job::event::EventId;
 use serde::Serialize;
-use std::{collections::BTreeMap, ops::Range, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Instant,
+};
 
 /// Maximum number of events that are kept. The oldest ones are omitted.
 pub(super) const EVENTS_MAX: usize = 10_000;
@@ -67,6 +71,8 @@ pub enum EventKind {
     FlushDatabase,
     /// A server returned with older data or with none.
     Rollback,
+    /// A failover discarded commits.
+    DiscardedCommits,
     /// Many files were deleted.
     DeleteFiles,
     /// A column was dropped.
@@ -95,6 +101,7 @@ impl EventKind {
             Self::FlushAll => "flushall",
             Self::FlushDatabase => "flushdb",
             Self::Rollback => "rollback",
+            Self::DiscardedCommits => "discarded-commits",
             Self::DeleteFiles => "delete-files",
             Self::DropColumn => "drop-column",
             Self::ChangeType => "change-type",
@@ -175,6 +182,10 @@ pub struct Findings {
     pub scope: Option<&'static str>,
     events: BTreeMap<(UnixMillis, EventId), Event>,
     pub listing: Listing,
+    /// The events that are not part of the surviving history, so that there is nothing to undo.
+    pub discarded: BTreeSet<EventId>,
+    /// The command that restores the commits of each [`EventKind::DiscardedCommits`] that has a snapshot.
+    pub restore_commands: BTreeMap<EventId, String>,
     has_omitted_events: bool,
     scanned: Option<(UnixMillis, UnixMillis)>,
     omissions: Vec<String>,
@@ -190,6 +201,8 @@ impl Findings {
             scope: None,
             events: BTreeMap::new(),
             listing: Listing::default(),
+            discarded: BTreeSet::new(),
+            restore_commands: BTreeMap::new(),
             has_omitted_events: false,
             scanned: None,
             omissions: Vec::new(),

@@ -41,6 +41,12 @@ pub(crate) struct EventRow {
     /// Why the state just before it cannot be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) not_recoverable: Option<String>,
+    /// Whether it is not part of the surviving history.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    discarded: bool,
+    /// The command that restores discarded commits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restore_command: Option<String>,
     /// `None` for a single event.
     #[serde(flatten)]
     extent: Option<Extent>,
@@ -77,6 +83,8 @@ impl EventRow {
             recurring: incident.job.is_some(),
             undone_at: incident.undone_at.and_then(output::time),
             not_recoverable: findings.why_unrecoverable(event.id).map(str::to_owned),
+            discarded: findings.discarded.contains(&event.id),
+            restore_command: findings.restore_commands.get(&event.id).cloned(),
             extent: None,
         })
     }
@@ -121,6 +129,11 @@ impl EventRow {
         self.is_open_accident() && !is_refused(&self.first) && !self.others.iter().any(is_refused)
     }
 
+    /// Whether `restore --before` accepts it.
+    pub(crate) fn is_recoverable(&self) -> bool {
+        self.not_recoverable.is_none() && self.first.kind != EventKind::DiscardedCommits
+    }
+
     /// Whether no agent can undo it.
     pub(crate) fn needs_url(&self) -> bool {
         matches!(self.id, EventId::Transaction(_))
@@ -128,6 +141,7 @@ impl EventRow {
 
     fn is_open_accident(&self) -> bool {
         !self.recurring
+            && !self.discarded
             && self.undone_at.is_none()
             && self.extent.as_ref().is_none_or(|extent| extent.is_destructive)
     }
@@ -160,6 +174,9 @@ impl EventRow {
         }
         if let Some(time) = &self.undone_at {
             remark(format!("undone at {time}"));
+        }
+        if self.discarded && self.first.kind != EventKind::DiscardedCommits {
+            remark("on a discarded timeline, so not in the live database".into());
         }
         if let Some(reason) = &self.not_recoverable {
             remark(format!("not recoverable: {reason}"));
@@ -287,6 +304,11 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
     }
     for omission in findings.omissions() {
         message!("not scanned: {omission}");
+    }
+    for row in rows.iter().filter(|_| format != Format::Name) {
+        if let Some(command) = &row.restore_command {
+            message!("to restore the commits of {}: {command}", row.first.name);
+        }
     }
     if let Some(row) = suggested(&rows).filter(|_| format != Format::Name && !args.transactions) {
         if row.id.is_flush() && rows.last().is_some_and(|last| last.id != row.id) {
@@ -457,6 +479,7 @@ fn size(damage: &Damage) -> String {
         | EventKind::Insert
         | EventKind::SchemaChange => ("row", ""),
         EventKind::FlushAll | EventKind::FlushDatabase | EventKind::Rollback => ("key", "~"),
+        EventKind::DiscardedCommits => ("commit", ""),
         EventKind::DeleteFiles => ("file", ""),
     };
     let parts = [

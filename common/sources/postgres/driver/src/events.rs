@@ -4,9 +4,11 @@
 //! WAL, the catalogs are unknown, so the scan resumes at the next backup.
 
 mod checkpoint;
+mod discarded;
 mod incident;
 mod listing;
 
+pub use discarded::scan_history;
 pub use incident::{Found, find_incident, find_selection};
 
 use crate::restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError, lineage_of};
@@ -51,7 +53,7 @@ pub struct WalStop {
 ///
 /// # Errors
 /// If the WAL cannot be fetched. Damaged and missing parts are reported in the findings.
-pub async fn scan_wal(
+async fn scan_wal(
     journal: &Journal,
     snapshots: &[Snapshot],
     newest: &Backup,

@@ -60,7 +60,7 @@ pub use server::{
     start,
 };
 pub use trial::{StartTrial, TrialReport, try_start};
-pub(crate) use wal::generations::lineage_of;
+pub(crate) use wal::generations::{Part, lineage_of};
 pub use wal::streamed_files::WalJournal;
 pub use wal::{
     generations::{SurvivingHistory, continuations},

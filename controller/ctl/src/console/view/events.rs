@@ -89,7 +89,7 @@ pub(in crate::console) async fn search(
         },
         at: row.millis,
         is_undoable: row.is_undoable() && !row.needs_url(),
-        is_recoverable: row.not_recoverable.is_none(),
+        is_recoverable: row.is_recoverable(),
         lines: row.lines(),
     });
     let items: Vec<Item> = items.collect();
