@@ -3,6 +3,7 @@
 use crate::{
     catalog::{CatalogView, model::Job},
     error::Result,
+    lineage::lineage_of,
     selection::{SnapshotFacts, eligible_snapshots},
     wire::Convert as _,
 };
@@ -17,10 +18,16 @@ const WAIT_MAX_MS: u64 = 10 * 60_000;
 
 pub(super) fn offer(view: &CatalogView, job: &Job, undo: &Undo, now: UnixMillis) -> Result<v1::UndoWork> {
     let mut snapshots = eligible_snapshots(view, &job.source, |_| true)?;
-    let generation = snapshots
-        .first()
-        .map(|newest| Generation::of_snapshot(newest.sequence));
-    snapshots.retain(|snapshot| Some(Generation::of_snapshot(snapshot.sequence)) == generation);
+    // The generations whose WAL the newest snapshot's has inherited provide bases too.
+    if let Some(newest) = snapshots.first() {
+        let mut first = Generation::of_snapshot(newest.sequence);
+        let last = first;
+        while first.0 > 0 && lineage_of(view, &job.source, first)?.inheritance().is_some() {
+            first = Generation(first.0 - 1);
+        }
+        snapshots
+            .retain(|snapshot| (first.0..=last.0).contains(&Generation::of_snapshot(snapshot.sequence).0));
+    }
     let facts = Vec::from_iter(
         SnapshotFacts::read(view, &job.source)?
             .candidates(&snapshots)

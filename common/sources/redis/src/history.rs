@@ -107,7 +107,8 @@ impl History {
         let forked_at = primary.number("second_repl_offset").saturating_sub(1);
         let shared = (self.shared_until(primary.text("master_replid"), offset))
             .or(self.shared_until(primary.text("master_replid2"), forked_at));
-        let has_restarted = primary.number("uptime_in_seconds") <= now.saturating_sub(ended_at).div_ceil(1000);
+        let has_restarted =
+            primary.number("uptime_in_seconds") <= now.saturating_sub(ended_at).div_ceil(1000);
         let has_lost_writes = match shared {
             Some(shared) => shared < self.written_until,
             // Two failovers or an expired backlog also leave an unknown ID, but only a restart lowers the offset.

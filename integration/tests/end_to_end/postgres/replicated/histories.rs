@@ -233,7 +233,14 @@ impl History {
 
 #[test]
 fn every_time_restores_the_surviving_commits() {
-    for number in 0..seed::count(1, if std::env::var_os(VERSION_VARIABLE).is_some() { 10 } else { 100 }) {
+    for number in 0..seed::count(
+        1,
+        if std::env::var_os(VERSION_VARIABLE).is_some() {
+            10
+        } else {
+            100
+        },
+    ) {
         let mut rng = Rng::part(seed::of_run("histories"), number as u64);
         let mut history = History::start();
         for _ in 0..3 + rng.index(2) {

@@ -242,7 +242,9 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
     db2.execute("SELECT pg_promote()");
     note(&db2, "test");
     note(&db1, "real");
-    hosts.await_status("the second primary", |status| status["recoverable"][0]["reason"] == "two-primaries");
+    hosts.await_status("the second primary", |status| {
+        status["recoverable"][0]["reason"] == "two-primaries"
+    });
     // It remains known without its agent.
     hosts.agents.remove("db2");
     hosts.await_node("db2", "role", "offline");
@@ -321,7 +323,11 @@ fn a_promotion_is_reported_until_its_wal_is_stored() {
          current_setting('max_replication_slots')::int - (SELECT count(*)::int FROM pg_replication_slots)) n",
     );
     hosts.start_agent("db2");
-    hosts.await_status("the missing slot", |status| status["source_members"].to_string().contains("cannot keep the agent's slot"));
+    hosts.await_status("the missing slot", |status| {
+        status["source_members"]
+            .to_string()
+            .contains("cannot keep the agent's slot")
+    });
     hosts.agents.remove("db1");
     db1.stop();
     db2.execute("SELECT pg_promote()");
