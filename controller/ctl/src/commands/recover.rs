@@ -166,7 +166,7 @@ async fn open_chosen(
     if let Ok(snapshot) = &opened {
         selection::set_target(args, repository, snapshot, chosen).await?;
         if is_replay(args)? && !args.target.names_point() {
-            let continuations = findings::continuation_count(repository, snapshot);
+            let continuations = continuation_count(repository, snapshot);
             repository
                 .refuse_incomplete_pages(snapshot, continuations)
                 .await?;
@@ -298,6 +298,11 @@ async fn stream_replay(
 
 fn has_wal(repository: &OfflineRepository, snapshot: &Snapshot) -> bool {
     repository.journal(snapshot).has_wal()
+}
+
+/// The number of journal generations that continue the history of a snapshot's own.
+fn continuation_count(repository: &OfflineRepository, snapshot: &Snapshot) -> usize {
+    holdfast_driver_postgres::restore::continuations(&repository.journal(snapshot)).count()
 }
 
 fn is_cluster(snapshot: &Snapshot) -> bool {

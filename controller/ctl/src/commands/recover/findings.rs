@@ -2,6 +2,7 @@
 //!
 //! A *refused* object is in the store but cannot be used. *Gaps* are backups, or parts of them, that the store lacks.
 
+use super::continuation_count;
 use crate::output::{count_of, short_time};
 use holdfast_core::{Fault, Result, SnapshotId, fault::findings, message};
 use holdfast_restore::{Cause, Gaps, OfflineRepository, Refused, Snapshot};
@@ -56,11 +57,6 @@ fn warn(mut lines: impl Iterator<Item = String>) {
     if let more @ 1.. = lines.count() {
         message!("warning: and {more} more");
     }
-}
-
-/// The number of journal generations that continue the history of a snapshot's own.
-pub(super) fn continuation_count(repository: &OfflineRepository, snapshot: &Snapshot) -> usize {
-    holdfast_driver_postgres::restore::continuations(&repository.journal(snapshot)).count()
 }
 
 /// The lost pages of the history that follows a snapshot.

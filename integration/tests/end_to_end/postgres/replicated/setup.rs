@@ -252,8 +252,8 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
     hosts.cluster.apply(&format!(
         "kind: RecoveryPlan\nname: db\nsteps: [{{name: db, restore: {{source: {SOURCE}, agent: db1, to: /srv/restored}}}}]\n"
     ));
-    let check = hosts.ctl("plan check db");
-    assert!(format!("{check:?}").contains("second primary"), "{check:?}");
+    let check = hosts.ctl("plan check db").expect_code(FINDINGS).text();
+    assert!(check.contains("second primary"), "{check}");
     let refusal = hosts
         .try_query_copy(SOURCE, NOTES)
         .unwrap_err()
