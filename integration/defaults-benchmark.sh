@@ -76,22 +76,24 @@ protect_servers() {
     in_turn measure_full_backup holdfast pgbackrest
 }
 
-cpu_seconds() { cat "${@/%//cpu.stat}" | awk '$1 == "usage_usec" { sum += $2 } END { printf "%.3f", sum / 1e6 }'; }
+holdfast_cpu_seconds() {
+    awk '$1 == "usage_usec" { sum += $2 } END { printf "%.3f", sum / 1e6 }' "$CGROUPS"/system.slice/holdfast-{agent,controller}.service/cpu.stat
+}
 
 # A store that has the data would not store it again, so each of Holdfast's full backups gets a new installation.
 measure_full_backup() {
-    local start=$EPOCHREALTIME before
+    local TIMEFORMAT='%R %U + %S' elapsed cpu before
     if [ "$1" = pgbackrest ]; then
-        before=$(cpu_seconds "$CGROUPS/pgbackrest")
-        as_postgres sh -c "echo 0 >$CGROUPS/pgbackrest/cgroup.procs && pgbackrest --stanza=main --type=full --no-archive-check backup"
-        record 'pgbackrest: seconds of a full backup' "$EPOCHREALTIME - $start"
-        record 'pgbackrest: CPU seconds of a full backup' "$(cpu_seconds "$CGROUPS/pgbackrest") - $before"
+        { time as_postgres pgbackrest --stanza=main --type=full --no-archive-check backup; } 2>/root/times
+        read -r elapsed cpu < <(tail -n 1 /root/times)
+        record 'pgbackrest: seconds of a full backup' "$elapsed"
+        record 'pgbackrest: CPU seconds of a full backup' "$cpu"
         return
     fi
     install_holdfast
-    before=$(cpu_seconds "$CGROUPS"/system.slice/holdfast-{agent,controller}.service)
+    before=$(holdfast_cpu_seconds)
     holdfast-agent protect postgres --port "${PORTS[holdfast]}" --yes >/root/protect.log
-    record 'holdfast: CPU seconds of a full backup' "$(cpu_seconds "$CGROUPS"/system.slice/holdfast-{agent,controller}.service) - $before"
+    record 'holdfast: CPU seconds of a full backup' "$(holdfast_cpu_seconds) - $before"
     record 'holdfast: seconds of a full backup' "$(
         holdfastctl get jobs -o json | jq -r '.items[] | select(.kind == "backup") | .finished_at, .started_at' |
             date -f - +%s.%N | paste -sd -
