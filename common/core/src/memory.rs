@@ -40,6 +40,7 @@ const REEXECUTED_VARIABLE: &str = "HOLDFAST_HEAP";
 ///
 /// By default, once one such block has been freed, glibc allocates them from the threads' arenas, which then become
 /// fragmented. After archiving 64 WAL segments, an agent had 180 MiB resident without this call and 19 MiB with it.
+/// Each arena keeps some free memory, so their number is limited as in [`share_heaps`].
 ///
 /// The threshold can only be set through the environment, so the program re-executes itself with the same process ID.
 /// Call this before anything else. If it fails, the program only uses more memory.
@@ -47,6 +48,7 @@ pub fn give_freed_buffers_back() {
     reexec_with(&[
         (MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD),
         (TRIM_THRESHOLD_VARIABLE, TRIM_THRESHOLD),
+        (ARENA_MAX_VARIABLE, &arena_count()),
     ]);
 }
 
@@ -54,8 +56,12 @@ pub fn give_freed_buffers_back() {
 /// eight per processor, and memory freed in one arena cannot be reused by the others. The program re-executes itself,
 /// as in [`give_freed_buffers_back`].
 pub fn share_heaps() {
+    reexec_with(&[(ARENA_MAX_VARIABLE, &arena_count())]);
+}
+
+fn arena_count() -> String {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
-    reexec_with(&[(ARENA_MAX_VARIABLE, &processors.clamp(2, ARENAS_MAX).to_string())]);
+    processors.clamp(2, ARENAS_MAX).to_string()
 }
 
 /// Environment variables that are meant for this process only, and must be removed for child processes.
