@@ -40,6 +40,9 @@ pub struct History {
     /// The server version with which the stream began. A newer version starts a new stream, because it may use other
     /// commands.
     pub server: Option<ServerVersion>,
+    /// The address of the primary that Sentinel named last; empty without Sentinel.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub primary: String,
     /// The stream's first offset.
     start: u64,
     /// Earlier IDs, each with the last offset that was received under it.
@@ -69,6 +72,7 @@ impl History {
             stream: StreamId(now.max(first_free)),
             id: id.into(),
             server: None,
+            primary: String::new(),
             start: offset,
             earlier: Vec::new(),
             restarts: recent.map_or(0, |previous| previous.restarts.saturating_add(1)),
@@ -95,10 +99,11 @@ impl History {
         });
     }
 
-    /// Returns the rollback if `primary` lacks writes of this stream, whose last record is at `end` and `ended_at`.
+    /// Returns the rollback if `primary` at `address` lacks writes of this stream, whose last record is at `end` and `ended_at`.
     pub fn find_rollback(
         &self,
         primary: &Info,
+        address: &str,
         end: u64,
         ended_at: UnixMillis,
         now: UnixMillis,
@@ -109,13 +114,14 @@ impl History {
             .or(self.shared_until(primary.text("master_replid2"), forked_at));
         let has_restarted =
             primary.number("uptime_in_seconds") <= now.saturating_sub(ended_at).div_ceil(1000);
+        let is_same_server = self.primary.is_empty() || self.primary == address;
         let has_lost_writes = match shared {
             Some(shared) => shared < self.written_until,
             // Two failovers or an expired backlog also leave an unknown ID, but only a restart lowers the offset.
             None if offset >= end && !has_restarted => false,
             None if lacks_most(primary.keys(), self.keys) => true,
-            // A server that loads an append-only file forgets its ID and offset, but not its data.
-            None if primary.number("aof_enabled") != 0 || self.keys == 0 => false,
+            // A server that loads an append-only file forgets its ID and offset, but not its data. Another server's file may be older.
+            None if (primary.number("aof_enabled") != 0 && is_same_server) || self.keys == 0 => false,
             None => offset < end || primary.number("rdb_last_load_keys_loaded") == 0,
         };
         has_lost_writes.then(|| Rollback {
@@ -236,8 +242,18 @@ mod tests {
             ("uptime_in_seconds:5 rdb_last_load_keys_loaded:10", false),
         ] {
             let info = Info::parse(&format!("{unrelated} {case}").replace(' ', "\n"));
-            let rollback = history.find_rollback(&info, 400, 0, 10_000);
+            let rollback = history.find_rollback(&info, "", 400, 0, 10_000);
             assert_eq!(rollback.is_some(), expected, "{case}");
+        }
+        history.primary = "b:6379".into();
+        let restarted = Info::parse("aof_enabled:1\ndb0:keys=10");
+        for (address, expected) in [("b:6379", false), ("a:6379", true)] {
+            assert_eq!(
+                history
+                    .find_rollback(&restarted, address, 400, 0, 10_000)
+                    .is_some(),
+                expected
+            );
         }
     }
 
@@ -246,7 +262,7 @@ mod tests {
         let mut first = History::begin(None, 0, "first", 0);
         first.record_keys(10, 0);
         let mut second = History::begin(Some(&first), 0, "second", 0);
-        second.emptied = first.find_rollback(&Info::parse(""), 0, 0, 0);
+        second.emptied = first.find_rollback(&Info::parse(""), "", 0, 0, 0);
         for (keys, now, expected) in [
             (4, 0, true),
             (5, 0, false),

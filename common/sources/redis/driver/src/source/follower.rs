@@ -270,11 +270,13 @@ impl FollowerRun<'_> {
         &mut self,
         id: &str,
         version: ServerVersion,
+        primary_address: String,
         new_stream: Option<NewStream>,
     ) -> Result<()> {
         let history = match (self.history.take(), new_stream) {
             (Some(mut history), None) => {
                 history.continue_as(id, self.offset);
+                history.primary = primary_address;
                 history
             }
             (previous, new_stream) => {
@@ -288,11 +290,18 @@ impl FollowerRun<'_> {
                 history.server = Some(version);
                 if let Some(primary) = &primary {
                     history.rollback = (previous.as_ref()).and_then(|previous| {
-                        previous.find_rollback(primary, self.offset, self.last_record_time, now)
+                        previous.find_rollback(
+                            primary,
+                            &primary_address,
+                            self.offset,
+                            self.last_record_time,
+                            now,
+                        )
                     });
                     history.emptied = history.emptied.or(history.rollback);
                     history.record_keys(primary.keys(), now);
                 }
+                history.primary = primary_address;
                 if history.rollback.is_some() {
                     reason = format!(
                         "the server was rolled back to older data or to none; to recover the lost writes, see \
@@ -330,7 +339,17 @@ impl FollowerRun<'_> {
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
-        let updating = self.update_history(&attached.replication_id, attached.version, attached.new_stream);
+        let primary = attached
+            .primary
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let updating = self.update_history(
+            &attached.replication_id,
+            attached.version,
+            primary,
+            attached.new_stream,
+        );
         updating.await?;
         // Commands that come from the backlog are stamped with their arrival time, which is later than their execution.
         // A restore recognises such a period only by a long interval between two heartbeats. If the interruption was
