@@ -91,11 +91,15 @@ async fn scan_period(
     mut findings: Findings,
 ) -> Result<Findings> {
     let (earlier, within) = findings.query.split(snapshots);
+    let surviving = lineage_of(journal).newest().map(|(record, _)| record.timeline);
+    let surviving = surviving.filter(|timeline| wal.ends.contains_key(timeline));
     // The newest timeline is scanned first, in case the deadline is reached.
     for (&timeline, &(_, last_at)) in wal.ends.iter().rev() {
         if last_at < findings.query.since {
             continue;
         }
+        // An undo that a failover has discarded no longer applies.
+        let surviving_undos = (Some(timeline) < surviving).then(|| findings.listing.undos.clone());
         let history = wal.history(timeline);
         let mut first = None;
         for snapshot in earlier.iter().rev() {
@@ -138,6 +142,9 @@ async fn scan_period(
             None => findings.omit(format!(
                 "timeline {timeline}: no complete snapshot precedes its WAL"
             )),
+        }
+        if let Some(undos) = surviving_undos {
+            findings.listing.undos = undos;
         }
     }
     Ok(findings)

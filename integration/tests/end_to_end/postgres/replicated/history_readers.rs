@@ -118,3 +118,36 @@ fn a_discarded_accident_is_not_offered_for_an_undo() {
     );
     assert_eq!(query_discarded(&history, ORDERS), "0");
 }
+
+#[test]
+fn an_undo_that_a_failover_has_discarded_does_not_count() {
+    let mut history = History::start();
+    history.servers[0].execute(FILL);
+    history.servers[0].execute(ACCIDENT);
+    history.servers[0].wait_streamed();
+    for standby in [1, 2] {
+        history.servers[standby].wait_for_replay_of(&history.servers[0]);
+        history.detach(standby);
+    }
+    let accident = only_event(&history, "mass-delete");
+    let into = history.servers[0].connection();
+    let undo = [
+        "undo",
+        SOURCE,
+        accident["id"].as_str().unwrap(),
+        "--into",
+        &into,
+        "--yes",
+    ];
+    let _ = history.hosts.cluster.ctl(undo).ok();
+    history.servers[0].wait_streamed();
+    assert!(only_event(&history, "mass-delete")["undone_at"].is_string());
+
+    history.servers[0].stop_with("immediate");
+    history.promote(1);
+    history.servers[2].stop();
+    history.recreate(2);
+    history.rewind(0);
+    history.settle();
+    assert!(only_event(&history, "mass-delete")["undone_at"].is_null());
+}
