@@ -15,9 +15,13 @@ use crate::{
 };
 use holdfast_core::{Generation, Result, SourceRef, StreamRange, UnixMillis, fault::conflict};
 use holdfast_driver_postgres::restore::{Lineage, RecoveryTarget, TargetTimeline};
+use holdfast_postgres::TimelineId;
 use holdfast_proto::{node_role, v1};
 use holdfast_restore::{StreamTail, read_tail};
 use std::sync::Arc;
+
+/// A timeline is normally recorded within this time after its promotion.
+const RECORD_DELAY_MS: u64 = 60_000;
 
 /// The WAL of one generation of a journal.
 pub(super) struct Archive {
@@ -47,9 +51,30 @@ impl Archive {
         self.listing.files.is_empty() && self.tail.frames.is_empty()
     }
 
-    fn continues_predecessor(&self) -> bool {
-        let files = (self.listing.files.iter()).map(|file| (file.name.as_str(), file.kept_millis));
-        Lineage::new(files).inheritance().is_some()
+    fn lineage(&self) -> Lineage {
+        Lineage::new((self.listing.files.iter()).map(|file| (file.name.as_str(), file.kept_millis)))
+    }
+
+    /// Returns the newest generation that has a timeline, among this one and those from which it inherits. Without one,
+    /// returns this generation.
+    async fn with_timeline(
+        self,
+        cluster: &Cluster,
+        source: &SourceRef,
+        timeline: TimelineId,
+    ) -> Result<Self> {
+        let mut earlier: Option<Self> = None;
+        loop {
+            let examined = earlier.as_ref().unwrap_or(&self);
+            let lineage = examined.lineage();
+            if lineage.branch(timeline).is_some() {
+                return Ok(earlier.unwrap_or(self));
+            }
+            if lineage.inheritance().is_none() || examined.generation.is_first() {
+                return Ok(self);
+            }
+            earlier = Some(Self::list(cluster, source, Generation(examined.generation.0 - 1)).await?);
+        }
     }
 }
 
@@ -84,7 +109,13 @@ pub(super) async fn select(
     };
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
 
-    let archive = Archive::list(cluster, source, generation).await?;
+    let mut archive = Archive::list(cluster, source, generation).await?;
+    if let Some(TargetTimeline::Is(timeline)) = options.timeline
+        && !matches!(address.at, At::Snapshot(_))
+    {
+        archive = archive.with_timeline(cluster, source, timeline).await?;
+    }
+    let generation = archive.generation;
 
     // Warn about commits that the restore cannot recover.
     let ends_with_backup = match target {
@@ -105,11 +136,25 @@ pub(super) async fn select(
             .as_ref()
             .map_or(Ok(()), refuse_unfollowed_primary)?;
     }
-    let mut later = Vec::new();
+    let mut later: Vec<Archive> = Vec::new();
     for next in (generation.0 + 1..=current.0).take_while(|_| follows_survivor) {
         let next = Archive::list(cluster, source, Generation(next)).await?;
-        if !next.continues_predecessor() {
+        let Some((inheritance, replaced_at)) = next.lineage().inheritance() else {
             break;
+        };
+        let left_at = later
+            .last()
+            .unwrap_or(&archive)
+            .lineage()
+            .left_at(inheritance.fork);
+        if deadline.is_some_and(|deadline| {
+            (left_at.saturating_sub(RECORD_DELAY_MS)..replaced_at).contains(&deadline)
+        }) {
+            cluster.notices.once(Notice::Warning(format!(
+                "this recovery follows the surviving history, so it omits the commits that only the discarded timeline {0} \
+                 has; to recover that timeline instead, use --timeline {0}",
+                inheritance.discarded
+            )));
         }
         later.push(next);
     }

@@ -152,6 +152,12 @@ impl Lineage {
         self.inheritance
     }
 
+    /// When these branches left the history that another one shares up to `fork`.
+    pub fn left_at(&self, fork: Lsn) -> UnixMillis {
+        let abandoned = self.branches().rfind(|(record, _)| record.fork <= fork);
+        abandoned.or(self.branches().next()).map_or(0, |(_, at)| at)
+    }
+
     /// Removes the first rollback that was stored after `time`, and the branches that followed it.
     #[must_use]
     pub fn before_rollbacks_after(mut self, time: UnixMillis) -> Self {

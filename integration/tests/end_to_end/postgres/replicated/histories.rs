@@ -281,6 +281,20 @@ fn a_time_after_a_failback_is_recovered_from_the_store_alone() {
     history.perform(Step::Failback, 1, Outage::None);
     history.settle();
     history.check();
+    // A time during the drill is on the surviving history, and the warning leads to the drill's commits.
+    history.hosts.back_up(SOURCE);
+    let (drill, target) = (history.commits[2].1, history.base.path().join("unused"));
+    let preview = format!(
+        "restore {SOURCE} --at {drill} --to {} --dry-run",
+        target.display()
+    );
+    let warning = history.hosts.ctl(&preview).ok().stderr;
+    assert!(warning.contains("use --timeline 2"), "{warning}");
+    assert_eq!(
+        history.hosts.query_copy(&format!("{SOURCE} --timeline 2"), NOTES),
+        "c0 c1 c2"
+    );
+
     let base = history.base.path();
     let mut copy = Server::at(&base.join("copy"), &base.join("copy.socket"));
     let (first, at) = (snapshots.lines().next().unwrap(), history.commits[3].1);
