@@ -132,7 +132,7 @@ impl Followers {
                 "standby",
                 stopped(
                     "no connected member follows the source".into(),
-                    "start the agent on the primary server's host",
+                    "check that a primary is running, and that the agent on its host is connected",
                 ),
             ),
             state => {

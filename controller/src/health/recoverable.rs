@@ -133,17 +133,34 @@ impl Health {
         let (agent, timeline) = source
             .agents()
             .find_map(|agent| Some((agent, unstored_timeline(agent)?)))?;
+        let (text, remedy) = if timeline < evaluation.timeline.get() {
+            (
+                format!(
+                    "recoverable only on timeline {}, but {agent} runs as a primary on the earlier timeline {timeline}",
+                    evaluation.timeline
+                ),
+                format!(
+                    "if it is the real primary, run `holdfastctl agent set-primary {name} {agent}`; otherwise, stop it, and \
+                     start its successor"
+                ),
+            )
+        } else {
+            (
+                format!(
+                    "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL \
+                     is not stored yet"
+                ),
+                format!(
+                    "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
+                ),
+            )
+        };
         Some(v1::Recoverable {
             source: name.to_string(),
             until: evaluation.until,
             reason: node_role::PROMOTED.into(),
-            text: format!(
-                "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL is \
-                 not stored yet"
-            ),
-            remedy: format!(
-                "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
-            ),
+            text,
+            remedy,
         })
     }
 

@@ -151,7 +151,7 @@ kinds! {
     stream_without_agent(): "Stream has stopped",
         "start its agent with `systemctl start holdfast-agent`, or check that host's network";
     stream_unsupported(): "Stream has stopped", "upgrade the agent";
-    stream_without_primary(): "Stream has stopped", "start the agent on the primary server's host";
+    stream_without_primary(): "Stream has stopped", "check that a primary is running, and that the agent on its host is connected";
     stream_failed(source): "Stream has stopped", "run `holdfastctl check {source}`, or see the agent's log";
     stream_behind(): "Stream is behind", "check the network, and the load on the agent and the controllers";
     stream_alert(source): "Stream needs attention", "fix the cause, then run `holdfastctl check {source}`";

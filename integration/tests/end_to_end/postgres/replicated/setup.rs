@@ -309,6 +309,37 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
 }
 
 #[test]
+fn a_former_primary_replaces_its_stopped_successor_only_with_a_standby() {
+    let base = Server::base();
+    let mut db1 = primary(base.path());
+    let mut db2 = standby(&db1, "db2");
+    let hosts = protect_pair(&db1, &db2);
+    hosts.await_node("db2", "ready", true);
+    db1.stop();
+    db2.execute("SELECT pg_promote()");
+    note(&db2, "failover");
+    hosts.await_protected(SOURCE, "db2");
+    db2.stop();
+    db1.start();
+    hosts.await_node("db1", "role", "copy");
+    let _ = hosts.ctl("status --check").expect_code(FINDINGS);
+    let _ = hosts
+        .try_query_copy(SOURCE, NOTES)
+        .unwrap_err()
+        .expect_code(CONFLICT);
+    assert_eq!(
+        hosts.query_copy(&format!("{SOURCE} --accept-loss"), NOTES),
+        "failover"
+    );
+
+    note(&db1, "failback");
+    fs::remove_dir_all(db2.data()).unwrap();
+    let _rebuilt = standby(&db1, "db2");
+    hosts.await_protected(SOURCE, "db1");
+    assert_eq!(hosts.query_copy(SOURCE, NOTES), "failback");
+}
+
+#[test]
 fn a_promotion_is_reported_until_its_wal_is_stored() {
     let base = Server::base();
     let mut db1 = primary(base.path());

@@ -290,14 +290,12 @@ impl Candidate<'_> {
         lineage: &Lineage,
         inheritance: Inheritance,
     ) -> Result<()> {
-        let mut branches = lineage.branches().rev();
-        let abandoned = branches.find(|(record, _)| record.fork <= inheritance.fork);
         let saved = SavedSuccession {
             generation: generation + 1,
             server: (own.timeline, own.forked_at),
             fork: inheritance.fork.0,
             discarded: inheritance.discarded.get(),
-            forked_at: abandoned.or(lineage.branches().next()).map_or(0, |(_, at)| at),
+            forked_at: lineage.left_at(inheritance.fork),
         };
         let bytes = serde_json::to_vec(&saved).map_err(fault::internal)?;
         durable::write(
@@ -396,7 +394,8 @@ impl Evidence {
             Verdict::Copy
         } else if may_be_contested && now < self.noticed_at + EVIDENCE_MS {
             Verdict::Undecided
-        } else if self.has_returned && (has_successor || (lacks_reports && !is_elected)) {
+        } else if self.has_returned && (has_successor || !is_elected) {
+            // After a power cut, it may merely have started before its successor.
             Verdict::Copy
         } else {
             Verdict::Primary
@@ -464,10 +463,10 @@ mod tests {
     }
 
     #[test]
-    fn a_former_primary_returns_only_if_its_successor_is_known_to_be_gone() {
+    fn a_former_primary_returns_only_if_standbys_follow_it_instead_of_its_successor() {
         for (others, expected) in [
             (vec![node("standby", 1, FORK, 0)], [Primary, Primary]),
-            (vec![node("down", 2, 0, 0)], [Undecided, Primary]),
+            (vec![node("down", 2, 0, 0)], [Undecided, Copy]),
             (vec![None], [Undecided, Copy]),
             (
                 vec![node("down", 2, 0, 0), node("standby", 2, FORK, 0)],
