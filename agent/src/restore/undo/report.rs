@@ -66,6 +66,7 @@ pub(super) fn of_events(findings: &Findings) -> String {
                 "changes": Vec::from_iter(entry.event.damage.iter().chain(&entry.lesser).take(CHANGES_MAX)),
                 "recurring": entry.job.is_some(),
                 "undone_at": entry.undone_at.map(exact_time),
+                "partly_undone_at": entry.partly_undone_at.map(exact_time),
                 "discarded": findings.discarded.contains(&entry.event.id),
                 "restore_command": findings.restore_commands.get(&entry.event.id),
             })

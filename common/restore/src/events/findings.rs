@@ -224,7 +224,7 @@ impl Findings {
             .filter(|event| !matches!(event.id, EventId::Postgres(..)));
         let mut entries: Vec<_> = others.cloned().map(Entry::of).collect();
         for entry in &mut entries {
-            entry.undone_at = self.listing.undone_at(entry.event.id, 1);
+            self.listing.mark_undone(entry);
         }
         entries.extend(self.listing.entries(&self.query));
         entries

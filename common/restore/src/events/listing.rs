@@ -36,8 +36,10 @@ pub struct Entry {
     pub is_destructive: bool,
     /// The recurring job of which it is a run.
     pub job: Option<Job>,
-    /// When it was undone.
+    /// When all of it was undone.
     pub undone_at: Option<UnixMillis>,
+    /// When a part of it was undone, if the rest remains.
+    pub partly_undone_at: Option<UnixMillis>,
 }
 
 impl Entry {
@@ -51,6 +53,7 @@ impl Entry {
             is_destructive: true,
             job: None,
             undone_at: None,
+            partly_undone_at: None,
             event,
         }
     }
@@ -95,6 +98,21 @@ impl Listing {
         self.undos.time_of(id, transactions, 0)
     }
 
+    /// Sets the time at which an incident was undone, completely or partly.
+    pub(super) fn mark_undone(&self, entry: &mut Entry) {
+        let id = entry.event.id;
+        let undone_at = self.undos.time_of(id, entry.transactions, entry.ended_at);
+        // The name of a change starts with the database, and may end with a column.
+        let has_table = |table: &str| {
+            let part = format!(".{table}.").replace('"', "");
+            let mut changes = entry.event.damage.iter().chain(&entry.lesser);
+            changes.any(|change| format!(".{}.", change.name).replace('"', "").contains(&part))
+        };
+        let partly_undone_at = self.undos.partial_time_of(id, undone_at, has_table);
+        entry.undone_at = undone_at.filter(|_| partly_undone_at.is_none());
+        entry.partly_undone_at = partly_undone_at;
+    }
+
     /// The incidents that overlap the period, oldest first.
     pub fn entries(&self, query: &Query) -> Vec<Entry> {
         let (mut groups, mut entries) = (self.groups.clone(), Vec::new());
@@ -110,10 +128,8 @@ impl Listing {
         // The runs of each possible job, by what they did.
         let mut candidates = BTreeMap::<_, Vec<&mut Entry>>::new();
         for entry in &mut entries {
-            entry.undone_at = self
-                .undos
-                .time_of(entry.event.id, entry.transactions, entry.ended_at);
-            if entry.is_destructive && entry.undone_at.is_none() {
+            self.mark_undone(entry);
+            if entry.is_destructive && entry.undone_at.or(entry.partly_undone_at).is_none() {
                 candidates.entry(signature(entry)).or_default().push(entry);
             }
         }

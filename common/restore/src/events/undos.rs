@@ -4,6 +4,8 @@
 //! | --- | --- |
 //! | `ID`, `ID --single` | The incident, or the transaction. Version 0.3.0 writes and reads only these. |
 //! | `ID until TIME` | The incident, unless it continued after this time |
+//! | `ID part` | Some changes of the event remain, such as conflicts or other columns |
+//! | `ID rest` | A retry has undone the last conflicts |
 //! | `pg-!TABLE` | A table that was skipped |
 //! | `pg-=A,B,…` | The commits at the hexadecimal positions A, A + B, and so on |
 
@@ -105,6 +107,33 @@ impl Undos {
             .copied()
     }
 
+    /// The marker which states that some changes of an event remain.
+    pub fn marker_of_part(id: &str) -> String {
+        format!("{id} part")
+    }
+
+    /// The marker which states that the conflicts of an event are undone too.
+    pub fn marker_of_rest(id: &str) -> String {
+        format!("{id} rest")
+    }
+
+    /// The time of the last undo of an event, if changes remain. `undone_at` is the result of [`Self::time_of`], and
+    /// `has_table` checks whether the event changed a table.
+    pub(super) fn partial_time_of(
+        &self,
+        id: EventId,
+        undone_at: Option<UnixMillis>,
+        has_table: impl Fn(&str) -> bool,
+    ) -> Option<UnixMillis> {
+        let id = id.to_string();
+        let completed_at = undone_at.max(self.events.get(&Self::marker_of_rest(&id)).copied());
+        let part_at = self.events.get(&Self::marker_of_part(&id)).copied();
+        let has_skipped = (self.skipped.iter()).any(|(table, at)| Some(*at) == undone_at && has_table(table));
+        part_at
+            .filter(|at| Some(*at) >= completed_at)
+            .or(undone_at.filter(|_| has_skipped))
+    }
+
     /// Whether the undo of an incident has listed its commits.
     pub fn lists_commits_of(&self, id: EventId) -> bool {
         self.ends.contains_key(&id.to_string())
@@ -114,6 +143,30 @@ impl Undos {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_undo_is_partial_until_the_rest_follows() {
+        let id: EventId = "pg-1-10-AB".parse().unwrap();
+        let mut undos = Undos::default();
+        let mut partial_after = |markers: &[String], at| {
+            markers.iter().for_each(|marker| undos.add(marker.clone(), at));
+            undos.partial_time_of(id, undos.time_of(id, 1, 0), |table| table == "public.a")
+        };
+        let text = id.to_string();
+        assert_eq!(
+            partial_after(&[text.clone(), Undos::marker_of_skipped("public.a")], 1),
+            Some(1)
+        );
+        assert_eq!(
+            partial_after(&[text.clone(), Undos::marker_of_part(&text)], 2),
+            Some(2)
+        );
+        assert_eq!(partial_after(&[Undos::marker_of_rest(&text)], 3), None);
+        assert_eq!(
+            partial_after(&[text, Undos::marker_of_skipped("public.b")], 4),
+            None
+        );
+    }
 
     #[test]
     fn markers_name_every_commit_and_do_not_cover_a_continued_incident() {

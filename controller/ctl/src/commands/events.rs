@@ -38,6 +38,8 @@ pub(crate) struct EventRow {
     incident: EventId,
     recurring: bool,
     undone_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partly_undone_at: Option<String>,
     /// Why the state just before it cannot be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) not_recoverable: Option<String>,
@@ -82,6 +84,7 @@ impl EventRow {
             incident: incident.event.id,
             recurring: incident.job.is_some(),
             undone_at: incident.undone_at.and_then(output::time),
+            partly_undone_at: incident.partly_undone_at.and_then(output::time),
             not_recoverable: findings.why_unrecoverable(event.id).map(str::to_owned),
             discarded: findings.discarded.contains(&event.id),
             restore_command: findings.restore_commands.get(&event.id).cloned(),
@@ -174,6 +177,9 @@ impl EventRow {
         }
         if let Some(time) = &self.undone_at {
             remark(format!("undone at {time}"));
+        }
+        if let Some(time) = &self.partly_undone_at {
+            remark(format!("partly undone at {time}"));
         }
         if self.discarded && self.first.kind != EventKind::DiscardedCommits {
             remark("on a discarded timeline, so not in the live database".into());
@@ -413,7 +419,9 @@ fn dropped_database(damage: &Damage) -> Option<String> {
 /// The newest accident that is not undone. If that repeats a recent flush, the data was already lost, so it is the first
 /// of those flushes.
 fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
-    let last = rows.iter().rfind(|row| row.is_open_accident())?;
+    // The rest of a partial undo may have been left deliberately.
+    let open = rows.iter().filter(|row| row.is_open_accident());
+    let last = open.max_by_key(|row| row.partly_undone_at.is_none())?;
     // The migrations after a reset cause small events of their own.
     let weight = |row: &EventRow| {
         std::iter::once(&row.first)
@@ -429,6 +437,7 @@ fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     let recent = rows.iter().filter(|row| {
         matches!(row.id, EventId::Postgres(..))
             && row.is_undoable()
+            && row.partly_undone_at.is_none()
             && last.millis.abs_diff(row.millis) <= REPEATED_FLUSH_MS
     });
     if let Some(largest) = recent

@@ -10,9 +10,14 @@ use super::{
 };
 use crate::{Client, DumpError, Result, side_effects, sql::literal};
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
+use holdfast_job::{
+    event::EventId,
+    undo::{EXAMPLES_MAX, Item, Outcome},
+};
+use holdfast_restore::events::Undos;
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeSet,
     fs::{File, OpenOptions},
     io::{BufRead, BufReader, BufWriter, Write},
     os::unix::fs::OpenOptionsExt as _,
@@ -181,8 +186,8 @@ impl Changes {
                 if run.commit && (run.skip_conflicts || outcome.conflicts() == 0) {
                     if outcome.changed() > 0 || !schema.before_rows.is_empty() {
                         is_marked = true;
-                        for text in choices.markers.iter().chain(choices.markers.is_empty().then_some(&self.event)) {
-                            writeln!(script, "{}", marker::statement(text))?;
+                        for text in self.markers(choices, outcome.conflicts() > 0) {
+                            writeln!(script, "{}", marker::statement(&text))?;
                         }
                     }
                     *is_commit_sent = true;
@@ -200,6 +205,27 @@ impl Changes {
             outcome.notes.extend(marker::archive(target));
         }
         Ok(outcome)
+    }
+
+    /// The markers of a committed undo.
+    fn markers(&self, choices: &Choices, has_conflicts: bool) -> Vec<String> {
+        let mut markers = choices.markers.clone();
+        if markers.is_empty() {
+            markers.push(self.event.clone());
+        }
+        if has_conflicts {
+            markers.extend(self.event_ids(choices).map(Undos::marker_of_part));
+        } else if self.retry.is_some() {
+            markers.extend(self.event_ids(choices).map(Undos::marker_of_rest));
+        }
+        markers
+    }
+
+    /// The IDs of the events that the undo covers.
+    fn event_ids<'c>(&'c self, choices: &'c Choices) -> impl Iterator<Item = &'c str> {
+        let markers = choices.markers.iter().chain([&self.event]);
+        let words = markers.filter_map(|marker| marker.split(' ').next());
+        BTreeSet::from_iter(words.filter(|word| word.parse::<EventId>().is_ok())).into_iter()
     }
 
     /// Writes the script up to the report.
