@@ -19,6 +19,8 @@ const MUCH_LARGER: u64 = 10;
 const TYPICAL_ROW_LEN: u64 = 100;
 /// `--around` searches this long before and after its time.
 const AROUND_MS: u64 = 5 * 60_000;
+/// Introduces the undo of a repeated loss, whose data may be unwanted, such as the fixtures of a test.
+const INTERMEDIATE: &str = "optional, to also restore the data that was written between the losses";
 
 /// An event or an incident as the command and the console show it.
 #[derive(Debug, Serialize)]
@@ -342,8 +344,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         let candidates = rows.iter().filter(|row| row.is_open_accident()).count();
         if repeats.len() > 1 {
             message!(
-                "note: {} was lost {} times within minutes; the first command is for the original data, and the \
-                 others for what was written in between",
+                "note: {} was lost {} times within minutes; the first loss has the original data",
                 row.first.name,
                 repeats.len()
             );
@@ -370,17 +371,18 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
             _ => dropped_database(&row.first)
                 .map(|name| format!("{restore} --database {} --into URL", shell::word(&name))),
         };
+        if is_intermediate(&rows, row) {
+            message!("{INTERMEDIATE}: {}", undo(row));
+            return Ok(());
+        }
         if let Some(remedy) = &remedy {
             message!("next: {remedy}");
         }
         for later in repeats.iter().skip(1) {
-            message!("then: {}", undo(later));
+            message!("{INTERMEDIATE}: {}", undo(later));
         }
         if row.is_undoable() && !row.needs_url() && !matches!(row.id, EventId::Files(_)) {
             message!("or, from this machine: {} --into URL", undo(row));
-            for later in repeats.iter().skip(1) {
-                message!("then: {} --into URL", undo(later));
-            }
         }
         message!(
             "{}: {restore} --to DIR",
@@ -393,19 +395,28 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
 /// The undoable incidents that dropped or truncated the same table or column as `last` shortly before it, oldest first,
 /// including `last`. The first of them lost the original data.
 fn repeated_losses<'r>(rows: &'r [EventRow], last: &EventRow) -> Vec<&'r EventRow> {
+    rows.iter()
+        .filter(|row| row.is_undoable() && last.is_undoable() && is_same_loss(row, last))
+        .collect()
+}
+
+/// Whether a loss occurred between an earlier loss of the same data and its undo, so that it destroyed no original data.
+fn is_intermediate(rows: &[EventRow], loss: &EventRow) -> bool {
+    rows.iter()
+        .any(|row| row.millis < loss.millis && row.undone_at > loss.time && is_same_loss(row, loss))
+}
+
+/// Whether two incidents dropped or truncated the same table or column within minutes.
+fn is_same_loss(one: &EventRow, other: &EventRow) -> bool {
     let lost = |row: &EventRow| -> Vec<String> {
         let kinds = [EventKind::DropTable, EventKind::Truncate, EventKind::DropColumn];
         let all = std::iter::once(&row.first).chain(&row.others);
-        let losses = all.filter(|damage| kinds.contains(&damage.kind) && row.is_undoable());
+        let losses = all.filter(|damage| kinds.contains(&damage.kind));
         losses.map(|damage| damage.name.clone()).collect()
     };
-    let names = lost(last);
-    let recent = rows
-        .iter()
-        .filter(|row| last.millis.abs_diff(row.millis) <= REPEATED_FLUSH_MS);
-    recent
-        .filter(|row| lost(row).iter().any(|name| names.contains(name)))
-        .collect()
+    let names = lost(one);
+    one.millis.abs_diff(other.millis) <= REPEATED_FLUSH_MS
+        && lost(other).iter().any(|name| names.contains(name))
 }
 
 /// The plain name of a dropped database, if it is known and needed no escapes.

@@ -344,7 +344,7 @@ fn both_drops_are_advised(world: &Archiving, clock: &Path, midnight: i64) {
     world.archive_all();
     let drops = incidents(cluster, &["--table", "members"]);
     let both = format!(
-        "{}then: holdfastctl undo {SOURCE} {}\n",
+        "{}optional, to also restore the data that was written between the losses: holdfastctl undo {SOURCE} {}\n",
         undo_advice(drops.id(0)),
         drops.id(1)
     );
