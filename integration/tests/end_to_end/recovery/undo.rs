@@ -2,6 +2,7 @@
 
 mod agent;
 mod benchmark;
+mod columns;
 mod command;
 mod console;
 mod decisions;

@@ -140,6 +140,7 @@ impl Commit {
         lost_tables(catalog, &histories, &mut self.lost);
         let mut redefined = self.add_definitions(transaction, catalog, database, &histories);
         self.add_rows(transaction, catalog, database, &histories, &mut redefined);
+        self.excuse_swaps(transaction, catalog, database, &histories, &redefined);
 
         self.writes_catalog |= !transaction.changes.is_empty();
         let mut classes = transaction
@@ -168,6 +169,50 @@ impl Commit {
                     table.rows.inserted += rows.added();
                     table.rows.copied += rows.copied;
                 }
+            }
+        }
+    }
+
+    /// Removes the loss of each dropped table whose name passes to a table with at least as many columns and half as
+    /// many rows. Jobs publish new data in that way.
+    fn excuse_swaps(
+        &mut self,
+        transaction: &Transaction,
+        catalog: &Catalog,
+        database: &Database,
+        histories: &Histories<'_>,
+        redefined: &Redefined,
+    ) {
+        let oid = self.database;
+        let renamed = transaction
+            .changes_of(SystemTable::Class)
+            .filter_map(|(_, change)| {
+                let history = histories.get(&(oid, change.row().oid))?;
+                let row = history
+                    .after
+                    .filter(|row| row.name[..] != change.row().name[..])?;
+                let rows = match history.before {
+                    Some(before) => database.estimated_rows(before),
+                    None => redefined.get(&row.oid)?.as_ref()?.added(),
+                };
+                Some((
+                    catalog.table_name(oid, row),
+                    (row.user_table()?.column_count, rows),
+                ))
+            });
+        let renamed = BTreeMap::from_iter(renamed);
+        if renamed.is_empty() {
+            return;
+        }
+        let dropped = histories.values().filter(|history| history.after.is_none());
+        for row in dropped.filter_map(|history| history.before) {
+            let name = catalog.table_name(oid, row);
+            if let (Some(class), Some(&(columns, rows))) = (row.user_table(), renamed.get(&name))
+                && columns >= class.column_count
+                && estimated_rows(row).is_some_and(|lost| rows >= lost.div_ceil(2))
+            {
+                self.lost
+                    .retain(|lost| lost.kind != DamageKind::DropTable || lost.name != name);
             }
         }
     }
