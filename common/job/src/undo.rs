@@ -130,6 +130,7 @@ pub struct Order {
     /// The last transaction of a preview. It keeps an incident from growing before the commit.
     pub end: Option<EventId>,
     pub skip_tables: Vec<String>,
+    pub columns: Vec<String>,
     pub prefer_old: Vec<String>,
     pub remove_from: Vec<String>,
     pub skip_conflicts: bool,
@@ -170,6 +171,7 @@ impl Order {
         let names = [
             &self.tables,
             &self.skip_tables,
+            &self.columns,
             &self.prefer_old,
             &self.remove_from,
         ];
@@ -248,6 +250,7 @@ impl Order {
         for (option, names) in [
             ("table", &self.tables),
             ("skip-table", &self.skip_tables),
+            ("column", &self.columns),
             ("remove-from", &self.remove_from),
         ] {
             words.extend(

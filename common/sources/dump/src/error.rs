@@ -125,6 +125,8 @@ pub struct DumpError {
     is_unexplained: bool,
     /// The statements that failed, if the program continued after each and finished.
     failures: Vec<Failure>,
+    /// The arguments with which a repetition of the command would continue.
+    arguments: Vec<String>,
 }
 
 impl DumpError {
@@ -136,12 +138,26 @@ impl DumpError {
             code: None,
             is_unexplained: false,
             failures: Vec::new(),
+            arguments: Vec::new(),
         }
     }
 
     /// An error for a request, a server or a format that is not supported.
     pub fn unsupported(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// An error for a case that the user must decide. `arguments` state the proposed decision.
+    pub(crate) fn undecided(message: String, arguments: Vec<String>) -> Self {
+        Self {
+            arguments,
+            ..Self::unsupported(message)
+        }
+    }
+
+    /// The arguments of the proposed decision, if there is one.
+    pub fn arguments(&self) -> &[String] {
+        &self.arguments
     }
 
     /// An error for a request that conflicts with the current state.
@@ -263,6 +279,7 @@ impl DumpError {
             code: None,
             is_unexplained: cause.is_none(),
             failures: Vec::new(),
+            arguments: Vec::new(),
         })
     }
 }

@@ -7,6 +7,7 @@
 mod bulk;
 mod capture;
 mod catalog;
+mod columns;
 mod live;
 mod marker;
 mod merge;

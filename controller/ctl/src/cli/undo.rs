@@ -82,6 +82,9 @@ pub(crate) struct UndoArgs {
     /// For PostgreSQL: do not undo the changes to this table. May be repeated.
     #[arg(long = "skip-table", value_name = "SCHEMA.TABLE")]
     pub(crate) skip_tables: Vec<String>,
+    /// For PostgreSQL: revert only the updates of this column, such as users.name. May be repeated.
+    #[arg(long = "column", value_name = "COLUMN")]
+    pub(crate) columns: Vec<String>,
     /// Undo only the event's transaction or flush, not the rest of its incident.
     #[arg(long)]
     pub(crate) single: bool,

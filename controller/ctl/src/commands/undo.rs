@@ -239,6 +239,7 @@ fn order_of(args: &UndoArgs) -> Result<Order> {
     (order.recurring, order.republish) = (args.recurring, args.republish);
     (order.lock_tables, order.lock_timeout_ms) =
         (args.lock_tables, args.lock_timeout.as_millis().try_into().ok());
+    order.columns = args.columns.clone();
     order.retry = args.retry.as_ref().map(|path| path.display().to_string());
     order.check().map_err(invalid)?;
     Ok(order)

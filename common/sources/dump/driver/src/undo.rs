@@ -78,7 +78,7 @@ impl Undo {
     }
 
     /// Runs the transaction on the target. Blocking.
-    fn apply(&self, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
+    fn apply(&self, run: &Run<'_>, choices: &Choices) -> holdfast_dump::Result<Outcome> {
         let phase = Phase::start("undo-apply");
         // The address may lead to another server by now.
         let client = match &self.target {

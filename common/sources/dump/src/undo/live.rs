@@ -3,6 +3,7 @@
 use super::{
     bulk::Updates,
     catalog::Column,
+    columns::{self, Part, Selection},
     marker,
     merge::Change,
     read::{self, SETTINGS},
@@ -48,6 +49,10 @@ pub struct Choices {
     pub prefer_old: Vec<String>,
     /// The append-only tables from which the incident's rows may be deleted.
     pub remove_from: Vec<String>,
+    /// The only columns whose updates are reverted, if any.
+    pub columns: Vec<String>,
+    /// The number of transactions if the scan proposed them as one incident, and otherwise 0.
+    pub burst_len: usize,
     /// Block all writes to the affected tables, instead of locking rows.
     pub lock_tables: bool,
     /// What the undo records in the WAL, if not the incident's ID.
@@ -102,6 +107,12 @@ pub(super) struct Subject {
     pub path: PathBuf,
 }
 
+/// The selected changes, and the objects that the target lacks.
+struct Work<'c> {
+    selection: Selection<'c>,
+    schema: Script,
+}
+
 /// A line of the conflicts file. A conflict of a schema object has no `change`.
 #[derive(Deserialize)]
 struct ListedConflict {
@@ -131,13 +142,31 @@ impl Changes {
     /// the errors of the target.
     /// The transaction is then rolled back, unless the message states otherwise.
     pub fn apply(&self, target: &Client, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
-        let schema = match &self.lost {
+        // The statements of a migration are no burst.
+        let burst_len = if self.lost.is_some() { 0 } else { choices.burst_len };
+        let mut selection = columns::select(&self.subjects, choices, burst_len)?;
+        let mut schema = match &self.lost {
             Some(lost) => lost.script(target, run.lock_timeout)?,
             None => Script::default(),
         };
+        if !choices.columns.is_empty() {
+            selection.is_partial |= !schema.before_rows.is_empty();
+            schema = Script::default();
+        }
         if !run.republish {
             side_effects::check_consumers(target, &schema.published)?;
         }
+        self.transact(target, &Work { selection, schema }, run, choices)
+    }
+
+    /// Runs the transaction, and repeats it while it gives way to others.
+    fn transact(
+        &self,
+        target: &Client,
+        work: &Work<'_>,
+        run: &Run<'_>,
+        choices: &Choices,
+    ) -> Result<Outcome> {
         let mut remaining = run.lock_timeout;
         loop {
             let mut is_commit_sent = false;
@@ -149,7 +178,7 @@ impl Changes {
                         LOCK_WAIT_MAX
                     },
             );
-            match self.attempt(target, &schema, run, choices, &mut is_commit_sent) {
+            match self.attempt(target, work, run, choices, &mut is_commit_sent) {
                 Err(error) if has_yielded(&error) && !is_commit_sent && !remaining.is_zero() => {
                     tracing::debug!(target: "holdfast::phase", phase = "undo-yield");
                     std::thread::park_timeout(LOCK_WAIT_MAX);
@@ -162,7 +191,7 @@ impl Changes {
     fn attempt(
         &self,
         target: &Client,
-        schema: &Script,
+        work: &Work<'_>,
         run: &Run<'_>,
         choices: &Choices,
         is_commit_sent: &mut bool,
@@ -172,9 +201,9 @@ impl Changes {
             || Ok(()),
             |stdin, stdout| {
                 let (mut script, mut output) = (BufWriter::new(stdin), BufReader::new(stdout));
-                self.send(&mut script, &mut output, schema, run, choices)?;
+                self.send(&mut script, &mut output, work, run, choices)?;
                 script.flush()?;
-                let (mut outcome, overwritten) = self.receive(&mut output, schema)?;
+                let (mut outcome, overwritten) = self.receive(&mut output, work)?;
                 if let Some(path) = run.conflicts.filter(|_| outcome.conflicts() > 0 || (run.commit && overwritten > 0)) {
                     // These delimiters do not occur in JSON, so the lines are not escaped.
                     writeln!(script, "COPY (TABLE undo_conflict_lines) TO STDOUT (FORMAT csv, QUOTE E'\\1', DELIMITER E'\\2');")?;
@@ -184,9 +213,9 @@ impl Changes {
                 }
                 // Without COMMIT, the end of the input rolls the transaction back.
                 if run.commit && (run.skip_conflicts || outcome.conflicts() == 0) {
-                    if outcome.changed() > 0 || !schema.before_rows.is_empty() {
+                    if outcome.changed() > 0 || !work.schema.before_rows.is_empty() {
                         is_marked = true;
-                        for text in self.markers(choices, outcome.conflicts() > 0) {
+                        for text in self.markers(work, choices, outcome.conflicts() > 0) {
                             writeln!(script, "{}", marker::statement(&text))?;
                         }
                     }
@@ -208,7 +237,11 @@ impl Changes {
     }
 
     /// The markers of a committed undo.
-    fn markers(&self, choices: &Choices, has_conflicts: bool) -> Vec<String> {
+    fn markers(&self, work: &Work<'_>, choices: &Choices, has_conflicts: bool) -> Vec<String> {
+        // No transaction is undone completely, so a later undo must select them all again.
+        if work.selection.is_partial {
+            return self.event_ids(choices).map(Undos::marker_of_part).collect();
+        }
         let mut markers = choices.markers.clone();
         if markers.is_empty() {
             markers.push(self.event.clone());
@@ -233,10 +266,11 @@ impl Changes {
         &self,
         script: &mut impl Write,
         output: &mut impl BufRead,
-        schema: &Script,
+        work: &Work<'_>,
         run: &Run<'_>,
         choices: &Choices,
     ) -> Result<()> {
+        let Work { selection, schema } = work;
         let timeout = run.lock_timeout.as_millis().clamp(1, LOCK_WAIT_MAX.as_millis());
         write!(
             script,
@@ -254,8 +288,8 @@ impl Changes {
         if run.commit {
             writeln!(script, "SELECT pg_advisory_xact_lock({ADVISORY_LOCK});")?;
         }
-        for (number, subject) in self.subjects.iter().enumerate() {
-            let description = serde_json::to_string(subject).map_err(std::io::Error::from)?;
+        for (number, part) in selection.parts.iter().enumerate() {
+            let description = serde_json::to_string(part).map_err(std::io::Error::from)?;
             writeln!(
                 script,
                 "INSERT INTO undo_tables VALUES ({number}, {});",
@@ -265,21 +299,22 @@ impl Changes {
         writeln!(script, "CALL pg_temp.undo_note_existing();")?;
         // As much as possible is copied before any row is locked.
         let mut in_bulk = Vec::new();
-        for (number, subject) in self.subjects.iter().enumerate() {
+        for (number, part) in selection.parts.iter().enumerate() {
+            let subject = part.subject;
             let is_simple = self.retry.is_none() && schema.before_rows.is_empty() && !subject.is_rewritten;
             let updates = if is_simple {
-                Updates::find(&subject.path, &subject.columns, &subject.key)?
+                Updates::find(&part.path, &subject.columns, &subject.key)?
             } else {
                 None
             };
-            self.copy(script, number, |change| {
+            self.copy(script, number, part, |change| {
                 updates.is_none() || !change.is_plain_update()
             })?;
             in_bulk.extend(updates.map(|updates| (number, updates)));
         }
         for (table, updates) in in_bulk {
             let (rest, mut number) = (updates.revert(table, &self.encoding, script, output)?, 0);
-            self.copy(script, table, |change| {
+            self.copy(script, table, &selection.parts[table], |change| {
                 number += u64::from(change.is_plain_update());
                 change.is_plain_update()
                     && rest
@@ -309,11 +344,12 @@ impl Changes {
         )?)
     }
 
-    /// Copies some changes of the subject with this number.
+    /// Copies some changes of the part with this number.
     fn copy(
         &self,
         script: &mut impl Write,
         number: usize,
+        part: &Part<'_>,
         mut is_wanted: impl FnMut(&Change) -> bool,
     ) -> Result<()> {
         writeln!(
@@ -321,7 +357,7 @@ impl Changes {
             "COPY undo_changes (tab, identity, is_disputed, old_place, old, new_place, new_xmin, new) FROM STDIN (ENCODING {});",
             literal(&self.encoding)
         )?;
-        let (mut changes, prefix) = (read::open(&self.subjects[number].path)?, format!("{number}\t"));
+        let (mut changes, prefix) = (read::open(&part.path)?, format!("{number}\t"));
         while let Some(change) = Change::read(&mut changes)? {
             if is_wanted(&change) {
                 script.write_all(prefix.as_bytes())?;
@@ -332,7 +368,8 @@ impl Changes {
     }
 
     /// Also returns the number of overwritten rows.
-    fn receive(&self, output: &mut impl BufRead, schema: &Script) -> Result<(Outcome, u64)> {
+    fn receive(&self, output: &mut impl BufRead, work: &Work<'_>) -> Result<(Outcome, u64)> {
+        let Work { selection, schema } = work;
         let mut line = Vec::new();
         output.read_until(b'\n', &mut line)?;
         match serde_json::from_str(&String::from_utf8_lossy(&line)) {
@@ -342,7 +379,14 @@ impl Changes {
                 overwritten,
             }) => {
                 let is_recreated = |object: &&String| items.iter().all(|item| item.name != **object);
-                let mut notes = [self.notes.as_slice(), &schema.notes, &schema.published, &notes].concat();
+                let mut notes = [
+                    self.notes.as_slice(),
+                    &selection.notes,
+                    &schema.notes,
+                    &schema.published,
+                    &notes,
+                ]
+                .concat();
                 notes.retain(|note| {
                     !schema
                         .refreshed

@@ -1,7 +1,7 @@
 //! Recognises a *burst*: transactions of the same shape at a steady pace, as a loop or a batch job makes them.
 
 use super::{
-    commit::{Commit, FEW_ROWS, TableChange, Tables, is_large_part},
+    commit::{Commit, FEW_ROWS, LARGE_PART_ROWS, TableChange, Tables, is_large_part},
     versions::Place,
 };
 use holdfast_job::undo::Operation;
@@ -23,6 +23,10 @@ const BATCH_JITTER_MS: u64 = 3000;
 const PACE_JITTER_MS: u64 = 20;
 /// Maximum number of row versions that a burst remembers.
 const VERSIONS_MAX: usize = 256;
+/// A sweep is recognised with up to this many other updates between two of its own.
+const RECENT_MAX: usize = 16;
+/// A sweep among other updates has at least one in this many transactions.
+const SWEEP_SHARE: u64 = 3;
 /// Minimum number of transactions that are an incident although none of them is damage.
 const TRANSACTIONS_MIN: u64 = 5;
 /// The pace after a transaction is the median of up to this many pauses.
@@ -191,6 +195,10 @@ pub(super) struct Burst {
     duration: u64,
     /// The number of transactions that began at or before the row at which their predecessor ended.
     reversals: u64,
+    /// The last row and its new version for each of the latest transactions.
+    recent: VecDeque<(Place, Option<Place>)>,
+    /// The number of transactions that began directly after one of those rows.
+    advances: u64,
     /// The rows that any transaction has inserted into the table meanwhile.
     inserted: u64,
 }
@@ -207,6 +215,8 @@ impl Burst {
             has_batch: first.all_rows >= FEW_ROWS,
             duration: 0,
             reversals: 0,
+            recent: VecDeque::new(),
+            advances: 0,
             inserted: 0,
         }
     }
@@ -278,6 +288,26 @@ impl Burst {
             && self.revisits <= self.count.min(VERSIONS_MAX as u64) / CHANGE_FACTOR
     }
 
+    /// Whether many of its updates move through the table, while the application updates other rows between them. The
+    /// undo separates the two by their columns.
+    fn has_sweep(&self) -> bool {
+        self.last.operation == Operation::Update
+            && self.advances >= LARGE_PART_ROWS.max(self.count / SWEEP_SHARE)
+            && self.revisits <= self.advances / 2
+    }
+
+    fn count_advance(&mut self, next: &Shape) {
+        let first = next.places[0];
+        let precedes = |(block, line): Place| {
+            [(block, line.saturating_add(1)), (block.saturating_add(1), 1)].contains(&first)
+        };
+        // The versions of a frequently updated row also follow each other.
+        let is_revisit = self.recent.iter().any(|(_, version)| *version == Some(first));
+        self.advances += u64::from(!is_revisit && self.recent.iter().any(|(last, _)| precedes(*last)));
+        self.recent.truncate(RECENT_MAX);
+        self.recent.push_front((next.places[1], next.version));
+    }
+
     /// Whether a transaction takes the few rows that directly follow a series of batches.
     fn is_finished_by(&self, next: &Shape) -> bool {
         let (block, line) = self.last.places[1];
@@ -305,6 +335,7 @@ impl Burst {
                 .pace()
                 .filter(|pace| pause > next.tolerance(*pace))
                 .unwrap_or(pause);
+            self.count_advance(next);
             self.reversals += u64::from(next.places[0] <= self.last.places[1]);
             self.revisits += u64::from(self.versions.remove(&next.places[1]));
             self.versions
@@ -334,7 +365,7 @@ impl Burst {
 
     /// Whether the burst is unlike an application's work, which changes single rows all the time and in no order.
     pub(super) fn is_unusual(&self, tables: &Tables) -> bool {
-        let is_sweep = self.is_in_order() && !self.exceeds_table(0, tables);
+        let is_sweep = (self.is_in_order() || self.has_sweep()) && !self.exceeds_table(0, tables);
         let is_purge = self.last.operation == Operation::Delete
             && (self.has_batch || is_large_part(self.rows, self.size(tables)));
         let is_most = self.last.rows >= FEW_ROWS && is_large_part(self.rows, self.size(tables));

@@ -1,6 +1,7 @@
 //! Undos that depend on columns: loops among the application's updates, and migrations.
 
-use super::Shop;
+use super::{Shop, code};
+use holdfast_core::ErrorKind::Unsupported;
 
 const USERS: &str = "CREATE TABLE users (id int PRIMARY KEY, name text, price int);
     INSERT INTO users SELECT n, 'Name', 1 FROM generate_series(1, 3000) n; ANALYZE users;";
@@ -15,4 +16,54 @@ fn a_table_swap_is_an_event_only_if_it_loses_most_rows() {
         shop.sql("ANALYZE users");
         assert_eq!(shop.events(&[]).len(), events);
     }
+}
+
+/// Asserts that an undo stops with this text, and leaves the table `users` unchanged.
+fn assert_stops(shop: &Shop, event: &str, text: &str) {
+    let rows = shop.rows(&["users"]);
+    let output = shop.undo(event, &["--yes"]).expect_code(code(Unsupported));
+    assert!(output.stderr.contains(text), "{output:?}");
+    assert!(shop.rows(&["users"]) == rows);
+}
+
+#[test]
+fn a_loop_is_reverted_without_the_updates_of_the_application() {
+    let shop = Shop::start(USERS);
+    shop.sql(
+        "DO $$ BEGIN FOR n IN 1..1500 LOOP UPDATE users SET name = 'name' WHERE id = n; COMMIT;
+        IF n % 5 = 0 THEN UPDATE users SET price = 2 WHERE id = 1 + n * 7919 % 3000; COMMIT; END IF; END LOOP; END $$",
+    );
+    let items = shop.events(&["--all"]);
+    let _ = shop.undo(items[0]["incident"].as_str().unwrap(), &["--yes"]).ok();
+    assert_eq!(
+        shop.sql("SELECT name, sum(price) FROM users GROUP BY 1"),
+        "Name|3300"
+    );
+}
+
+#[test]
+fn batches_with_several_sets_of_columns_are_undone_by_column() {
+    let shop = Shop::start(USERS);
+    shop.sql(
+        "BEGIN; UPDATE users SET name = 'name' WHERE id <= 1500; COMMIT;
+        BEGIN; UPDATE users SET price = 2 WHERE id > 2000; COMMIT",
+    );
+    let items = shop.events(&[]);
+    let event = items[0]["id"].as_str().unwrap();
+    assert_stops(&shop, event, "name in 1500 rows; price in 1000 rows");
+    let _ = shop.undo(event, &["--yes", "--column", "users.name"]).ok();
+    assert_eq!(
+        shop.sql("SELECT name, sum(price) FROM users GROUP BY 1"),
+        "Name|4000"
+    );
+    let listed = &shop.events(&[])[0];
+    assert!(
+        listed["undone_at"].is_null() && listed["partly_undone_at"].is_string(),
+        "{listed}"
+    );
+    let _ = shop
+        .undo(event, &["--yes", "--column", "name", "--column", "price"])
+        .ok();
+    assert_eq!(shop.sql("SELECT sum(price) FROM users"), "3000");
+    assert!(shop.events(&[])[0]["undone_at"].is_string());
 }

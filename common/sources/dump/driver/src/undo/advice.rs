@@ -1,7 +1,7 @@
 //! Advises a restore where an undo is impossible.
 
 use holdfast_core::{ErrorKind, Fault, SourceRef, shell};
-use holdfast_job::event::EventId;
+use holdfast_job::{event::EventId, undo::Order};
 
 /// Maximum number of bytes of a name that are kept in the name of its copy. PostgreSQL allows 63 in all.
 const COPY_STEM_MAX: usize = 56;
@@ -10,7 +10,10 @@ const COPY_STEM_MAX: usize = 56;
 pub(super) struct Advice {
     /// The command, up to the selection of the data.
     start: String,
-    /// The options for the connection.
+    source: SourceRef,
+    /// The options for the connection of an undo, each after a space.
+    target: String,
+    /// The options for the connection of a restore.
     into: String,
     /// The name of the database at the time of the incident.
     database: String,
@@ -18,6 +21,7 @@ pub(super) struct Advice {
 
 impl Advice {
     pub fn new(source: &SourceRef, first: EventId, into: &str, database: &str) -> Self {
+        let target = into.to_owned();
         let into = into.strip_prefix(' ').unwrap_or("--into URL").to_owned();
         // An undo of such an event is mostly refused because the state before it is not exact.
         let option = if matches!(first, EventId::Transaction(_)) {
@@ -27,6 +31,8 @@ impl Advice {
         };
         Self {
             start: format!("holdfastctl restore {source} --before {first}{option}"),
+            source: source.clone(),
+            target,
             into,
             database: database.into(),
         }
@@ -46,6 +52,15 @@ impl Advice {
             "select the right server with --into, or restore the earlier state as another database: {}",
             self.copy_database()
         ))
+    }
+
+    /// Adds the command that repeats an order with the arguments of a proposed decision.
+    pub fn about_decision(&self, fault: Fault, order: &Order, arguments: &[String]) -> Fault {
+        let mut command = order.command(&self.source, &self.target);
+        for argument in arguments {
+            command += &format!(" {}", shell::word(argument));
+        }
+        fault.with_hint(format!("if that is right: {command}"))
     }
 
     pub fn restore_database(&self) -> String {

@@ -16,7 +16,7 @@ use holdfast_job::{
     event::EventId,
     undo::{Order, Report},
 };
-use holdfast_restore::undo::Phase;
+use holdfast_restore::{RestoreError, undo::Phase};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -188,11 +188,12 @@ impl Prepared {
         let Some((undo, advice, choices)) = &self.work else {
             return Ok(report);
         };
-        let (undo, choices, conflicts) = (
-            Arc::clone(undo),
-            choices.clone(),
-            conflicts.map(Path::to_path_buf),
-        );
+        let undo = Arc::clone(undo);
+        let choices = Choices {
+            burst_len: self.burst_len(),
+            ..choices.clone()
+        };
+        let conflicts = conflicts.map(Path::to_path_buf);
         let Order {
             skip_conflicts,
             republish,
@@ -217,7 +218,13 @@ impl Prepared {
         let outcome = tokio::task::spawn_blocking(apply)
             .await
             .map_err(|_| Fault::new(ErrorKind::Internal, "the undo's thread failed"))?;
-        report.outcome = outcome.map_err(|error| match Fault::from(error) {
+        let arguments = outcome
+            .as_ref()
+            .err()
+            .map(|error| error.arguments().to_vec())
+            .unwrap_or_default();
+        report.outcome = outcome.map_err(|error| match Fault::from(RestoreError::from(error)) {
+            fault if !arguments.is_empty() => advice.about_decision(fault, &self.order, &arguments),
             fault if fault.kind == ErrorKind::Timeout => fault.with_hint(
                 "repeat the command with a longer --lock-timeout or, if the rows are always in use, with \
                  --lock-tables, which makes all writes to their tables wait"),
@@ -229,11 +236,27 @@ impl Prepared {
         report.outcome.notes.extend_from_slice(&self.report.outcome.notes);
         Ok(report)
     }
+
+    /// The value for [`Choices::burst_len`]. The user has named the transactions of any other selection.
+    fn burst_len(&self) -> usize {
+        let order = &self.order;
+        let selected = self
+            .report
+            .selected
+            .as_ref()
+            .map_or(0, |extent| extent.transactions as usize);
+        let is_proposed = order.from.is_none() && selected > order.events.len() + order.include.len();
+        if is_proposed { selected } else { 0 }
+    }
 }
 
 fn choices_of(order: &Order, markers: Vec<String>) -> Choices {
-    let mut choices = Choices::default();
-    (choices.prefer_old, choices.remove_from) = (order.prefer_old.clone(), order.remove_from.clone());
-    (choices.lock_tables, choices.markers) = (order.lock_tables, markers);
-    choices
+    Choices {
+        prefer_old: order.prefer_old.clone(),
+        remove_from: order.remove_from.clone(),
+        columns: order.columns.clone(),
+        burst_len: 0,
+        lock_tables: order.lock_tables,
+        markers,
+    }
 }

@@ -245,11 +245,14 @@ fn check(servers: &Servers, case: &Case, transactions: &[(bool, &Value)]) -> Res
     } else if case.is_ambiguous {
         "not distinguishable in the WAL"
     } else {
-        let preview = servers
-            .shop
-            .undo(event, &["--dry-run", "--skip-conflicts", "-o", "json"])
-            .ok()
-            .json();
+        // An update of another column at an edge would stop the preview.
+        let column: &[&str] = if case.updates() {
+            &["--column", "score"]
+        } else {
+            &[]
+        };
+        let options = [&["--dry-run", "--skip-conflicts", "-o", "json"], column].concat();
+        let preview = servers.shop.undo(event, &options).ok().json();
         let is_within = |id: &str, extent: &Value| {
             (position(text(&extent["first"]))..=position(text(&extent["last"]))).contains(&position(id))
         };
