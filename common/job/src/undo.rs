@@ -131,6 +131,8 @@ pub struct Order {
     pub end: Option<EventId>,
     pub skip_tables: Vec<String>,
     pub columns: Vec<String>,
+    pub converted: Vec<String>,
+    pub successors: Vec<String>,
     pub prefer_old: Vec<String>,
     pub remove_from: Vec<String>,
     pub skip_conflicts: bool,
@@ -172,6 +174,8 @@ impl Order {
             &self.tables,
             &self.skip_tables,
             &self.columns,
+            &self.converted,
+            &self.successors,
             &self.prefer_old,
             &self.remove_from,
         ];
@@ -251,6 +255,8 @@ impl Order {
             ("table", &self.tables),
             ("skip-table", &self.skip_tables),
             ("column", &self.columns),
+            ("convert", &self.converted),
+            ("successor", &self.successors),
             ("remove-from", &self.remove_from),
         ] {
             words.extend(

@@ -85,6 +85,12 @@ pub(crate) struct UndoArgs {
     /// For PostgreSQL: revert only the updates of this column, such as users.name. May be repeated.
     #[arg(long = "column", value_name = "COLUMN")]
     pub(crate) columns: Vec<String>,
+    /// For PostgreSQL: cast the earlier values of this column to its current type. May be repeated.
+    #[arg(long = "convert", value_name = "COLUMN")]
+    pub(crate) converted: Vec<String>,
+    /// For PostgreSQL: write the earlier values of a replaced column to NEW, or to the column of the same name. An empty NEW discards them. May be repeated.
+    #[arg(long = "successor", value_name = "COLUMN[=NEW]")]
+    pub(crate) successors: Vec<String>,
     /// Undo only the event's transaction or flush, not the rest of its incident.
     #[arg(long)]
     pub(crate) single: bool,

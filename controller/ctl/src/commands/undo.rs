@@ -240,6 +240,8 @@ fn order_of(args: &UndoArgs) -> Result<Order> {
     (order.lock_tables, order.lock_timeout_ms) =
         (args.lock_tables, args.lock_timeout.as_millis().try_into().ok());
     order.columns = args.columns.clone();
+    order.converted = args.converted.clone();
+    order.successors = args.successors.clone();
     order.retry = args.retry.as_ref().map(|path| path.display().to_string());
     order.check().map_err(invalid)?;
     Ok(order)

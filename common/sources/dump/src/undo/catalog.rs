@@ -104,7 +104,11 @@ impl Table {
                     continue;
                 }
                 Some(other) if is_widening(&column.full_type(), &other.full_type()) => continue,
-                Some(_) => format!("the incident changed the type of the column {name:?}"),
+                // `Lost` requires a decision about it.
+                Some(_) if !self.key.is_empty() && !self.key.contains(name) => continue,
+                Some(_) => {
+                    format!("the incident changed the type of the column {name:?}, which identifies the rows")
+                }
                 None if self.key.is_empty() || self.key.contains(name) => {
                     format!(
                         "the incident dropped the column {name:?}, and no remaining key identifies the rows"

@@ -32,6 +32,12 @@ pub(super) struct Part<'s> {
     pub subject: &'s Subject,
     #[serde(skip)]
     pub path: PathBuf,
+    /// The columns that have earlier values to write.
+    changed: Vec<&'s str>,
+    /// The columns that `--convert` names.
+    pub converted: Vec<&'s str>,
+    /// The name on the target of each column that `--successor` names. It is empty if the values are discarded.
+    successors: BTreeMap<&'s str, String>,
 }
 
 /// The changes that an undo reverts.
@@ -48,6 +54,8 @@ pub(super) struct Selection<'s> {
 struct Census {
     /// The number of updated rows for each set of changed columns.
     sets: BTreeMap<Set, usize>,
+    /// The columns that an update changed, or that have a value in a deleted row.
+    changed: Set,
     updated: usize,
     deleted: usize,
     inserted: usize,
@@ -71,6 +79,7 @@ pub(super) fn select<'s>(
         let table = &subject.name;
         let counts = format!("{table}: the updates changed {}", census.describe(subject));
         let mut path = subject.path.clone();
+        let mut changed = census.changed.clone();
         if !choices.columns.is_empty() {
             let updated = Set::from_iter(census.sets.keys().flatten().copied());
             let mut chosen = Set::new();
@@ -91,6 +100,7 @@ pub(super) fn select<'s>(
                 continue;
             }
             path = narrow(subject, &chosen, &Set::new())?;
+            changed = chosen;
         } else if is_burst
             && let Some(main) = census
                 .main_set()
@@ -110,6 +120,7 @@ pub(super) fn select<'s>(
                 return Err(DumpError::undecided(message, arguments.collect()));
             }
             path = narrow(subject, main, main)?;
+            changed.clone_from(main);
             selection.notes.push(format!(
                 "{table}: only the loop over {} is reverted; the other updates were separate transactions in no order, \
                  so they are the application's",
@@ -117,7 +128,7 @@ pub(super) fn select<'s>(
             ));
         }
         selection.notes.extend((census.updated > 0).then_some(counts));
-        selection.parts.push(Part { subject, path });
+        selection.parts.push(Part::new(subject, path, &changed, choices));
     }
     match unmatched.first() {
         Some(given) => Err(DumpError::invalid(format!(
@@ -136,6 +147,36 @@ pub(super) fn is_named(given: &str, table: &str, column: &str) -> bool {
         .any(|column| format!(".{table}.{column}").replace('"', "").ends_with(&end))
 }
 
+impl<'s> Part<'s> {
+    fn new(subject: &'s Subject, path: PathBuf, changed: &Set, choices: &Choices) -> Self {
+        let columns = subject.columns.iter().map(|column| column.name.as_str());
+        let is_converted = |name: &&str| {
+            choices
+                .converted
+                .iter()
+                .any(|given| is_named(given, &subject.name, name))
+        };
+        let successor_of = |name: &'s str| {
+            let mut pairs = choices
+                .successors
+                .iter()
+                .map(|given| given.rsplit_once('=').unwrap_or((given.as_str(), name)));
+            let (_, successor) = pairs.rfind(|(given, _)| is_named(given, &subject.name, name))?;
+            Some((name, successor.to_owned()))
+        };
+        Self {
+            subject,
+            path,
+            changed: changed
+                .iter()
+                .map(|index| subject.columns[*index].name.as_str())
+                .collect(),
+            converted: columns.clone().filter(is_converted).collect(),
+            successors: columns.filter_map(successor_of).collect(),
+        }
+    }
+}
+
 impl Census {
     fn take(subject: &Subject, burst_len: usize) -> Result<Self> {
         let mut census = Self::default();
@@ -145,9 +186,16 @@ impl Census {
                 census.inserted += 1;
             } else if change.new == NULL {
                 census.deleted += 1;
+                if census.changed.len() < subject.columns.len() {
+                    let old = fields(subject, &change.old)?;
+                    census
+                        .changed
+                        .extend((0..old.len()).filter(|index| old[*index] != b"NULL"));
+                }
             } else {
                 let set = differences(&fields(subject, &change.old)?, &fields(subject, &change.new)?);
                 census.updated += 1;
+                census.changed.extend(&set);
                 if census.updated <= burst_len
                     && let Some((writer, place)) = origin(&change)
                 {

@@ -26,9 +26,10 @@ use std::{
     time::Duration,
 };
 
-const PROGRAM: [&str; 7] = [
+const PROGRAM: [&str; 8] = [
     include_str!("live/begin.sql"),
     include_str!("live/tables.sql"),
+    include_str!("live/map.sql"),
     include_str!("live/compare.sql"),
     include_str!("live/choices.sql"),
     include_str!("live/bulk.sql"),
@@ -51,6 +52,10 @@ pub struct Choices {
     pub remove_from: Vec<String>,
     /// The only columns whose updates are reverted, if any.
     pub columns: Vec<String>,
+    /// The columns whose earlier values are cast to their current types.
+    pub converted: Vec<String>,
+    /// `COLUMN` or `COLUMN=NEW` for the columns that others have replaced.
+    pub successors: Vec<String>,
     /// The number of transactions if the scan proposed them as one incident, and otherwise 0.
     pub burst_len: usize,
     /// Block all writes to the affected tables, instead of locking rows.
@@ -125,6 +130,8 @@ struct ListedConflict {
 enum Report {
     Refused {
         refusal: String,
+        /// Those of a proposed decision.
+        arguments: Vec<String>,
     },
     Written {
         items: Vec<Item>,
@@ -152,6 +159,8 @@ impl Changes {
         if !choices.columns.is_empty() {
             selection.is_partial |= !schema.before_rows.is_empty();
             schema = Script::default();
+        } else if let Some(lost) = &self.lost {
+            lost.check_conversions(&choices.converted)?;
         }
         if !run.republish {
             side_effects::check_consumers(target, &schema.published)?;
@@ -301,7 +310,10 @@ impl Changes {
         let mut in_bulk = Vec::new();
         for (number, part) in selection.parts.iter().enumerate() {
             let subject = part.subject;
-            let is_simple = self.retry.is_none() && schema.before_rows.is_empty() && !subject.is_rewritten;
+            let is_simple = self.retry.is_none()
+                && schema.before_rows.is_empty()
+                && !subject.is_rewritten
+                && part.converted.is_empty();
             let updates = if is_simple {
                 Updates::find(&part.path, &subject.columns, &subject.key)?
             } else {
@@ -332,7 +344,7 @@ impl Changes {
         }
         script.write_all(
             b"SET TimeZone = UTC;\nSELECT pg_temp.undo_run() AS refusal \\gset\n\\o\n\\if :{?refusal}\n\
-              SELECT json_build_object('refusal', :'refusal');\n\\else\nRESET TimeZone;\n",
+              SELECT :'refusal';\n\\else\nRESET TimeZone;\n",
         )?;
         if run.commit && !schema.after_rows.is_empty() {
             script.write_all(&schema.after_rows)?;
@@ -403,7 +415,7 @@ impl Changes {
                     overwritten,
                 ))
             }
-            Ok(Report::Refused { refusal }) => Err(DumpError::unsupported(refusal)),
+            Ok(Report::Refused { refusal, arguments }) => Err(DumpError::undecided(refusal, arguments)),
             Err(_) => Err(DumpError::unavailable("the target did not report the result")),
         }
     }

@@ -11,6 +11,7 @@ mod state;
 pub(super) use object::is_widening;
 pub(super) use state::State;
 
+use super::columns::is_named;
 use crate::{
     Client, DumpError, Result, side_effects,
     sql::{list, literal},
@@ -39,6 +40,8 @@ pub(super) struct Lost {
     after: State,
     /// The skipped tables, and the objects that cannot be restored without them.
     skipped: HashSet<Key>,
+    /// The table and the name of each column whose type the incident changed. It keeps the new type.
+    retyped: Vec<(String, String)>,
 }
 
 /// Input for `psql` inside the undo's transaction. Both scripts are empty if there is nothing to do.
@@ -62,7 +65,8 @@ impl Lost {
     /// that cannot be undone.
     pub fn between(before: State, after: State, skip_tables: &[String]) -> Result<Self> {
         let (mut skipped, new_keys) = (HashSet::new(), plan::identities(&after));
-        let is_named = |table: &String| {
+        let mut retyped = Vec::new();
+        let is_skipped = |table: &String| {
             (skip_tables.iter())
                 .any(|name| name == table || table.strip_prefix("public.") == Some(name.as_str()))
         };
@@ -70,7 +74,7 @@ impl Lost {
         let mut roots = HashSet::<&Key>::new();
         for object in &before.objects {
             let (key, later) = (&object.key, after.get(&object.key));
-            let is_skipped_table = object.table.as_ref().is_some_and(is_named);
+            let is_skipped_table = object.table.as_ref().is_some_and(is_skipped);
             if is_skipped_table || object.needs.iter().any(|need| roots.contains(need)) {
                 skipped.insert(key.clone());
                 if is_skipped_table || later.is_none() {
@@ -85,6 +89,14 @@ impl Lost {
                 _ => match later.filter(|later| !later.equals(object) && !object.is_extended_by(later)) {
                     None => continue,
                     Some(later) if key.kind == "COLUMN" => {
+                        if !object.is_generated()
+                            && !later.is_generated()
+                            && let Some((table, name)) = table_of(&before, object).zip(object.member_name())
+                        {
+                            retyped.push((table.clone(), name.to_owned()));
+                            skipped.insert(key.clone());
+                            continue;
+                        }
                         format!("changed {key} from {} to {}", object.definition, later.definition)
                     }
                     Some(_) => format!("changed the partitioning, the parents or the persistence of {key}"),
@@ -98,7 +110,25 @@ impl Lost {
             before,
             after,
             skipped,
+            retyped,
         })
+    }
+
+    /// Fails unless `converted` names every column whose type the incident changed.
+    pub fn check_conversions(&self, converted: &[String]) -> Result<()> {
+        let is_decided =
+            |(table, name): &&(String, String)| converted.iter().any(|given| is_named(given, table, name));
+        let undecided = self.retyped.iter().filter(|column| !is_decided(column));
+        let names = Vec::from_iter(undecided.map(|(table, name)| format!("{table}.{name}")));
+        if names.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "the incident changed the type of {}; the undo can keep the new type, and cast the earlier values to it",
+            names.join(", ")
+        );
+        let arguments = names.into_iter().flat_map(|name| ["--convert".to_owned(), name]);
+        Err(DumpError::undecided(message, arguments.collect()))
     }
 
     /// Forgets the OIDs, because those of the target are unrelated.

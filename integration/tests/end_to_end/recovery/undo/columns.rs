@@ -67,3 +67,29 @@ fn batches_with_several_sets_of_columns_are_undone_by_column() {
     assert_eq!(shop.sql("SELECT sum(price) FROM users"), "3000");
     assert!(shop.events(&[])[0]["undone_at"].is_string());
 }
+
+#[test]
+fn a_replaced_or_retyped_column_needs_a_decision() {
+    let shop = Shop::start(USERS);
+    let event = &shop.accident("DELETE FROM users WHERE id > 1500");
+    shop.sql("ALTER TABLE users DROP price, ADD price int DEFAULT 100, ADD dollars numeric(5, 2)");
+    assert_stops(&shop, event, "--successor price=NEW");
+    let successor = ["--yes", "--successor", "users.price=dollars"];
+    let refusal = shop.undo(event, &successor).expect_code(code(Unsupported));
+    assert!(
+        refusal.stderr.contains("--convert public.users.price"),
+        "{refusal:?}"
+    );
+    let _ = shop
+        .undo(event, &[&successor[..], &["--convert", "price"]].concat())
+        .ok();
+    assert_eq!(
+        shop.sql("SELECT price, dollars FROM users WHERE id = 3000"),
+        "100|1.00"
+    );
+
+    let event = &shop.accident("ALTER TABLE users ALTER price TYPE real USING 0");
+    assert_stops(&shop, event, "--convert public.users.price");
+    let _ = shop.undo(event, &["--yes", "--convert", "price"]).ok();
+    assert_eq!(shop.sql("SELECT DISTINCT price FROM users"), "100");
+}

@@ -255,6 +255,8 @@ fn choices_of(order: &Order, markers: Vec<String>) -> Choices {
         prefer_old: order.prefer_old.clone(),
         remove_from: order.remove_from.clone(),
         columns: order.columns.clone(),
+        converted: order.converted.clone(),
+        successors: order.successors.clone(),
         burst_len: 0,
         lock_tables: order.lock_tables,
         markers,

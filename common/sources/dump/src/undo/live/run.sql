@@ -43,6 +43,7 @@ BEGIN
     FOR t IN SELECT * FROM undo_tables WHERE rel IS NULL ORDER BY tab LOOP
         PERFORM pg_temp.undo_map(t.tab, t.description);
     END LOOP;
+    PERFORM pg_temp.undo_convert(u) FROM undo_tables u WHERE rel IS NOT NULL;
     PERFORM pg_temp.undo_pair();
     FOR t IN SELECT * FROM undo_tables WHERE rel IS NOT NULL ORDER BY tab LOOP
         PERFORM pg_temp.undo_displace(t) WHERE t.has_key AND NOT EXISTS (TABLE undo_retried) AND pg_temp.undo_is_chosen('prefer_old', t);
@@ -168,7 +169,7 @@ BEGIN
         || CASE WHEN recreates_objects THEN ', nor were the recreated objects and their rows' ELSE '' END FROM undo_options o WHERE o.is_preview;
 END $$;
 
--- Returns the reason for a refusal, or NULL.
+-- Returns a refusal in the format of `Report` in live.rs, or NULL.
 CREATE FUNCTION pg_temp.undo_run() RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_temp.undo_rows();

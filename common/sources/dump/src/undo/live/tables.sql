@@ -4,7 +4,7 @@
 -- One row. `choices` is `Choices` in live.rs. A preview neither locks nor writes rows, and recreates no object.
 CREATE TEMPORARY TABLE undo_options (is_preview bool, recreates_objects bool, choices jsonb, table_wait_ms int);
 
--- The tables, as `Subject` in live.rs describes them. `undo_map` fills the columns from `rel` on.
+-- The tables, as `Part` in columns.rs describes them. `undo_map` fills the columns from `rel` on.
 CREATE TEMPORARY TABLE undo_tables (
     tab int PRIMARY KEY, description jsonb, rel regclass, lineage oid[], width int, has_key bool,
     -- The rows that bulk.sql has reverted, and those of them that a later transaction wrote.
@@ -54,9 +54,10 @@ CREATE FUNCTION pg_temp.undo_execute(statement pg_catalog.text, ids pg_catalog.i
 LANGUAGE plpgsql SET search_path FROM CURRENT SET TimeZone FROM CURRENT AS 'BEGIN EXECUTE statement USING ids; END';
 SET search_path = pg_catalog, pg_temp;
 
-CREATE FUNCTION pg_temp.undo_refuse(name text, reason text) RETURNS void LANGUAGE plpgsql AS $$
+-- `arguments` are those of `holdfastctl undo` for a proposed decision.
+CREATE FUNCTION pg_temp.undo_refuse(name text, reason text, arguments text[] = '{}') RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    RAISE SQLSTATE 'HF001' USING MESSAGE = name || ': ' || reason;
+    RAISE SQLSTATE 'HF001' USING MESSAGE = json_build_object('refusal', name || ': ' || reason, 'arguments', arguments);
 END $$;
 
 -- The type of a domain's values.

@@ -109,6 +109,19 @@ impl Object {
         }
     }
 
+    /// The name of a column or constraint, without that of its table.
+    pub fn member_name(&self) -> Option<&str> {
+        self.key
+            .name
+            .strip_prefix(self.needs.first()?.name.as_str())?
+            .strip_prefix(' ')
+    }
+
+    /// Whether this is a generated column.
+    pub fn is_generated(&self) -> bool {
+        self.definition.contains(" GENERATED ALWAYS AS (")
+    }
+
     /// Whether `other` is a version of this column or enum type that can hold all its values.
     pub fn is_extended_by(&self, other: &Self) -> bool {
         if self.key.kind == "COLUMN" {
