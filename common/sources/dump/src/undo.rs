@@ -11,6 +11,7 @@ mod columns;
 mod live;
 mod marker;
 mod merge;
+mod migration;
 mod read;
 mod schema;
 

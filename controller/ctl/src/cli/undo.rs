@@ -73,7 +73,7 @@ pub(crate) struct UndoArgs {
     /// For PostgreSQL: overwrite conflicting later changes with the earlier rows, in all tables or in this one. May be repeated.
     #[arg(long, value_name = "SCHEMA.TABLE", num_args = 0..=1, require_equals = true, default_missing_value = "*")]
     pub(crate) prefer_old: Vec<String>,
-    /// For PostgreSQL: delete the incident's rows from this append-only table. May be repeated.
+    /// For PostgreSQL: delete the incident's rows from this append-only table, or table of migrations. May be repeated.
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub(crate) remove_from: Vec<String>,
     /// A new file on this machine for the conflicts [default with --skip-conflicts: undo-EVENT.jsonl].

@@ -32,6 +32,9 @@ pub(super) struct Part<'s> {
     pub subject: &'s Subject,
     #[serde(skip)]
     pub path: PathBuf,
+    /// The number of rows that the incident inserted or updated.
+    #[serde(skip)]
+    pub written: usize,
     /// The columns that have earlier values to write.
     changed: Vec<&'s str>,
     /// The columns that `--convert` names.
@@ -128,7 +131,9 @@ pub(super) fn select<'s>(
             ));
         }
         selection.notes.extend((census.updated > 0).then_some(counts));
-        selection.parts.push(Part::new(subject, path, &changed, choices));
+        selection
+            .parts
+            .push(Part::new(subject, path, census, &changed, choices));
     }
     match unmatched.first() {
         Some(given) => Err(DumpError::invalid(format!(
@@ -148,7 +153,7 @@ pub(super) fn is_named(given: &str, table: &str, column: &str) -> bool {
 }
 
 impl<'s> Part<'s> {
-    fn new(subject: &'s Subject, path: PathBuf, changed: &Set, choices: &Choices) -> Self {
+    fn new(subject: &'s Subject, path: PathBuf, census: &Census, changed: &Set, choices: &Choices) -> Self {
         let columns = subject.columns.iter().map(|column| column.name.as_str());
         let is_converted = |name: &&str| {
             choices
@@ -167,6 +172,7 @@ impl<'s> Part<'s> {
         Self {
             subject,
             path,
+            written: census.inserted + census.updated,
             changed: changed
                 .iter()
                 .map(|index| subject.columns[*index].name.as_str())

@@ -6,6 +6,7 @@ use super::{
     columns::{self, Part, Selection},
     marker,
     merge::Change,
+    migration,
     read::{self, SETTINGS},
     schema::{self, Lost, Script},
 };
@@ -48,7 +49,7 @@ const ADVISORY_LOCK: i64 = i64::from_be_bytes(*b"holdfast");
 pub struct Choices {
     /// The tables in which the earlier rows replace later changes that conflict with them. `*` stands for all.
     pub prefer_old: Vec<String>,
-    /// The append-only tables from which the incident's rows may be deleted.
+    /// The append-only tables, and those of migration tools, from which the incident's rows may be deleted.
     pub remove_from: Vec<String>,
     /// The only columns whose updates are reverted, if any.
     pub columns: Vec<String>,
@@ -140,6 +141,20 @@ enum Report {
     },
 }
 
+impl Subject {
+    /// The indexes of the columns that the incident dropped from a table that remained.
+    pub fn lost_columns(&self) -> Vec<usize> {
+        let is_lost = |index: &usize| {
+            self.oid.is_some()
+                && self
+                    .last_columns
+                    .iter()
+                    .all(|last| last.name != self.columns[*index].name)
+        };
+        (0..self.columns.len()).filter(is_lost).collect()
+    }
+}
+
 impl Changes {
     /// Reverts the changes that nobody has changed since. If there are conflicts and they are not to be skipped, the
     /// transaction is rolled back, and the outcome is not committed. It can be called any number of times.
@@ -161,6 +176,7 @@ impl Changes {
             schema = Script::default();
         } else if let Some(lost) = &self.lost {
             lost.check_conversions(&choices.converted)?;
+            migration::check(&selection.parts, &schema.remnants, &choices.remove_from)?;
         }
         if !run.republish {
             side_effects::check_consumers(target, &schema.published)?;

@@ -57,6 +57,8 @@ pub(super) struct Script {
     pub refreshed: Vec<String>,
     /// Warnings that publications would send the rows of recreated tables again.
     pub published: Vec<String>,
+    /// The objects that the incident created and that stay, and those that it dropped and that are skipped.
+    pub remnants: Vec<String>,
     pub notes: Vec<String>,
 }
 
@@ -163,6 +165,11 @@ impl Lost {
         let plan = Plan::new(&self.before, &self.after, &live, &self.skipped)?;
         let mut script = Script {
             notes: self.notes(&plan, &live),
+            remnants: [self.created(&live), self.omitted(&live)]
+                .concat()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             ..Script::default()
         };
         if plan.steps.is_empty() {
@@ -249,8 +256,8 @@ impl Lost {
         (self.before.objects.iter()).filter(|object| self.after.get(&object.key).is_none())
     }
 
-    /// How the result differs from the schema before the incident.
-    fn notes(&self, plan: &Plan<'_>, live: &State) -> Vec<String> {
+    /// The objects that the incident created, and that the target still has.
+    fn created(&self, live: &State) -> Vec<&Key> {
         let is_new = |key: &Key| self.before.get(key).is_none();
         let created = self.after.objects.iter().filter(|object| {
             let key = &object.key;
@@ -259,10 +266,23 @@ impl Lost {
                 && !object.needs.iter().any(is_new)
                 && live.get(key).is_some()
         });
+        keys(created)
+    }
+
+    /// The lost objects that are skipped, and that the target lacks.
+    fn omitted(&self, live: &State) -> Vec<&Key> {
         let omitted = self.lost().filter(|object| {
             let key = &object.key;
-            self.skipped.contains(key) && !object.is_part && !key.is_any(&DETAILS) && live.get(key).is_none()
+            self.skipped.contains(key)
+                && (!object.is_part || key.kind == "COLUMN")
+                && !key.is_any(&DETAILS)
+                && live.get(key).is_none()
         });
+        keys(omitted)
+    }
+
+    /// How the result differs from the schema before the incident.
+    fn notes(&self, plan: &Plan<'_>, live: &State) -> Vec<String> {
         let widened = self.before.objects.iter().filter(|object| {
             let later = self.after.get(&object.key);
             later.is_some_and(|later| !later.equals(object) && object.is_extended_by(later))
@@ -277,9 +297,8 @@ impl Lost {
                 keys(widened),
             ),
             (
-                "the incident created these objects, which stay (if it was a migration, use --skip-table for the table \
-                 in which the migration tool recorded it)",
-                keys(created),
+                "the incident created these objects, which stay",
+                self.created(live),
             ),
             (
                 "these objects have been redefined since, and stay as they are",
@@ -287,7 +306,7 @@ impl Lost {
             ),
             (
                 "these objects belong to a skipped table or need it, and are not recreated",
-                keys(omitted),
+                self.omitted(live),
             ),
             (
                 "these unlogged tables come back empty, because backups do not contain their rows",

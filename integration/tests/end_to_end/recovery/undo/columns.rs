@@ -93,3 +93,17 @@ fn a_replaced_or_retyped_column_needs_a_decision() {
     let _ = shop.undo(event, &["--yes", "--convert", "price"]).ok();
     assert_eq!(shop.sql("SELECT DISTINCT price FROM users"), "100");
 }
+
+#[test]
+fn a_migration_keeps_its_record_while_its_objects_stay() {
+    let shop = Shop::start(&format!("{USERS} CREATE TABLE applied (number int PRIMARY KEY)"));
+    let event =
+        &shop.accident("ALTER TABLE users ADD config jsonb, DROP name; INSERT INTO applied VALUES (2)");
+    assert_stops(&shop, event, "--skip-table public.applied");
+    shop.sql("ALTER TABLE users DROP config");
+    let _ = shop.undo(event, &["--yes"]).ok();
+    assert_eq!(
+        shop.sql("SELECT count(name), EXISTS (TABLE applied) FROM users"),
+        "3000|f"
+    );
+}
