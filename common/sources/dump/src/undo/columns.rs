@@ -35,6 +35,8 @@ pub(super) struct Part<'s> {
     /// The number of rows that the incident inserted or updated.
     #[serde(skip)]
     pub written: usize,
+    /// The number of changes that batches have undone, and that `path` omits.
+    pub filled: u64,
     /// The columns that have earlier values to write.
     changed: Vec<&'s str>,
     /// The columns that `--convert` names.
@@ -172,6 +174,7 @@ impl<'s> Part<'s> {
         Self {
             subject,
             path,
+            filled: 0,
             written: census.inserted + census.updated,
             changed: changed
                 .iter()

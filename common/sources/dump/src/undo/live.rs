@@ -1,14 +1,17 @@
 //! Reverts the net changes on the target in one transaction. The logic is in the SQL files of live/.
 
+mod online;
+
 use super::{
     bulk::Updates,
     catalog::Column,
     columns::{self, Part, Selection},
+    fill::Filler,
     marker,
     merge::Change,
     migration,
     read::{self, SETTINGS},
-    schema::{self, Lost, Script},
+    schema::{self, Lock, Lost, Script},
 };
 use crate::{Client, DumpError, Result, side_effects, sql::literal};
 use holdfast_core::{ErrorKind, HasKind as _};
@@ -162,7 +165,7 @@ impl Changes {
     /// # Errors
     /// `Unsupported` if a table has changed too much or replication would stop, `Timeout` if a lock is not granted, and
     /// the errors of the target.
-    /// The transaction is then rolled back, unless the message states otherwise.
+    /// The transaction is then rolled back, unless the message states otherwise. Batches of `fill.rs` stay committed.
     pub fn apply(&self, target: &Client, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
         // The statements of a migration are no burst.
         let burst_len = if self.lost.is_some() { 0 } else { choices.burst_len };
@@ -181,10 +184,20 @@ impl Changes {
         if !run.republish {
             side_effects::check_consumers(target, &schema.published)?;
         }
-        self.transact(target, &Work { selection, schema }, run, choices)
+        let is_online = self.retry.is_none()
+            && selection.parts.iter().any(Filler::accepts)
+            && (!schema.columns.is_empty() || schema.locks.iter().all(|(lock, _)| *lock != Lock::Column));
+        let work = Work { selection, schema };
+        if is_online && run.commit {
+            return self.apply_online(target, work, run, choices);
+        }
+        let mut outcome = self.transact(target, &work, run, choices)?;
+        if !run.commit {
+            outcome.notes.extend(work.schema.lock_notes(is_online));
+        }
+        Ok(outcome)
     }
 
-    /// Runs the transaction, and repeats it while it gives way to others.
     fn transact(
         &self,
         target: &Client,
@@ -192,18 +205,28 @@ impl Changes {
         run: &Run<'_>,
         choices: &Choices,
     ) -> Result<Outcome> {
+        self.with_retries(run, choices, |is_commit_sent| {
+            self.attempt(target, work, run, choices, is_commit_sent)
+        })
+    }
+
+    /// Repeats a transaction while it gives way to others. `attempt` sets its argument before it sends `COMMIT`.
+    fn with_retries<T>(
+        &self,
+        run: &Run<'_>,
+        choices: &Choices,
+        attempt: impl Fn(&mut bool) -> Result<T>,
+    ) -> Result<T> {
         let mut remaining = run.lock_timeout;
         loop {
             let mut is_commit_sent = false;
-            remaining = remaining.saturating_sub(
+            let first_wait = if choices.lock_tables {
+                run.lock_timeout / 2
+            } else {
                 LOCK_WAIT_MAX
-                    + if choices.lock_tables {
-                        run.lock_timeout / 2
-                    } else {
-                        LOCK_WAIT_MAX
-                    },
-            );
-            match self.attempt(target, work, run, choices, &mut is_commit_sent) {
+            };
+            remaining = remaining.saturating_sub(LOCK_WAIT_MAX + first_wait);
+            match attempt(&mut is_commit_sent) {
                 Err(error) if has_yielded(&error) && !is_commit_sent && !remaining.is_zero() => {
                     tracing::debug!(target: "holdfast::phase", phase = "undo-yield");
                     std::thread::park_timeout(LOCK_WAIT_MAX);
@@ -296,31 +319,7 @@ impl Changes {
         choices: &Choices,
     ) -> Result<()> {
         let Work { selection, schema } = work;
-        let timeout = run.lock_timeout.as_millis().clamp(1, LOCK_WAIT_MAX.as_millis());
-        write!(
-            script,
-            "\\o /dev/null\n{SETTINGS}SET lock_timeout = {timeout};\n{}",
-            PROGRAM.concat()
-        )?;
-        let table_wait = (run.lock_timeout / 2).as_millis().clamp(1, i32::MAX as u128);
-        let choices = literal(&serde_json::to_string(choices).map_err(std::io::Error::from)?);
-        writeln!(
-            script,
-            "INSERT INTO undo_options VALUES ({}, {}, {choices}, {table_wait});",
-            !run.commit,
-            !schema.before_rows.is_empty()
-        )?;
-        if run.commit {
-            writeln!(script, "SELECT pg_advisory_xact_lock({ADVISORY_LOCK});")?;
-        }
-        for (number, part) in selection.parts.iter().enumerate() {
-            let description = serde_json::to_string(part).map_err(std::io::Error::from)?;
-            writeln!(
-                script,
-                "INSERT INTO undo_tables VALUES ({number}, {});",
-                literal(&description)
-            )?;
-        }
+        script.write_all(setup(&selection.parts, schema, run, choices)?.as_bytes())?;
         writeln!(script, "CALL pg_temp.undo_note_existing();")?;
         // As much as possible is copied before any row is locked.
         let mut in_bulk = Vec::new();
@@ -329,7 +328,8 @@ impl Changes {
             let is_simple = self.retry.is_none()
                 && schema.before_rows.is_empty()
                 && !subject.is_rewritten
-                && part.converted.is_empty();
+                && part.converted.is_empty()
+                && subject.lost_columns().is_empty();
             let updates = if is_simple {
                 Updates::find(&part.path, &subject.columns, &subject.key)?
             } else {
@@ -435,6 +435,30 @@ impl Changes {
             Err(_) => Err(DumpError::unavailable("the target did not report the result")),
         }
     }
+}
+
+/// The script that begins a transaction, and describes the options and the tables.
+fn setup(parts: &[Part<'_>], schema: &Script, run: &Run<'_>, choices: &Choices) -> Result<String> {
+    let timeout = run.lock_timeout.as_millis().clamp(1, LOCK_WAIT_MAX.as_millis());
+    let table_wait = (run.lock_timeout / 2).as_millis().clamp(1, i32::MAX as u128);
+    let choices = literal(&serde_json::to_string(choices).map_err(std::io::Error::from)?);
+    let mut script = format!(
+        "\\o /dev/null\n{SETTINGS}SET lock_timeout = {timeout};\n{}INSERT INTO undo_options VALUES ({}, {}, {choices}, {table_wait});\n",
+        PROGRAM.concat(),
+        !run.commit,
+        !schema.before_rows.is_empty()
+    );
+    if run.commit {
+        script += &format!("SELECT pg_advisory_xact_lock({ADVISORY_LOCK});\n");
+    }
+    for (number, part) in parts.iter().enumerate() {
+        let description = serde_json::to_string(part).map_err(std::io::Error::from)?;
+        script += &format!(
+            "INSERT INTO undo_tables VALUES ({number}, {});\n",
+            literal(&description)
+        );
+    }
+    Ok(script)
 }
 
 /// Sends the changes that a conflicts file lists. The null row states that there is such a file.

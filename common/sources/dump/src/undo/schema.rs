@@ -57,9 +57,24 @@ pub(super) struct Script {
     pub refreshed: Vec<String>,
     /// Warnings that publications would send the rows of recreated tables again.
     pub published: Vec<String>,
+    /// The statements of `before_rows` that add columns. It is empty if any of them may rewrite its table.
+    pub columns: Vec<String>,
+    /// The existing tables that the statements lock.
+    pub locks: BTreeSet<(Lock, String)>,
     /// The objects that the incident created and that stay, and those that it dropped and that are skipped.
     pub remnants: Vec<String>,
     pub notes: Vec<String>,
+}
+
+/// A lock on a table, until the end of the transaction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lock {
+    /// It blocks all access, for adding a column.
+    Column,
+    /// It blocks all access.
+    Access,
+    /// It blocks writes.
+    Writes,
 }
 
 impl Lost {
@@ -207,6 +222,22 @@ impl Lost {
         script.refreshed = refreshes
             .map(|name| name.trim_end_matches(';').to_owned())
             .collect();
+        let columns = plan.steps.iter().filter(|step| step.object.key.kind == "COLUMN");
+        if !columns.clone().any(|step| step.object.may_rewrite()) {
+            script.columns = columns.map(|step| step.statement.clone()).collect();
+        }
+        for object in plan.steps.iter().map(|step| step.object) {
+            let lock = match object.key.kind.as_str() {
+                "COLUMN" => Lock::Column,
+                "INDEX" | "TRIGGER" | "FK CONSTRAINT" => Lock::Writes,
+                "DEFAULT" | "NOT NULL" | "CONSTRAINT" | "CHECK CONSTRAINT" | "POLICY" | "ROW SECURITY"
+                | "RULE" | "SETTING" | "TABLE ATTACH" => Lock::Access,
+                _ => continue,
+            };
+            let needed = object.needs.iter().filter_map(|need| live.get(need));
+            let tables = needed.filter_map(|need| table_of(&live, need));
+            script.locks.extend(tables.map(|table| (lock, table.clone())));
+        }
         let listed = plan.steps.iter().filter(|step| step.is_listed);
         script.objects = listed.map(|step| step.object.key.to_string()).collect();
         let rows = list(
@@ -331,6 +362,34 @@ impl Lost {
                     more => format!("{text}: {names} and {more} more"),
                 }
             });
+        notes.collect()
+    }
+}
+
+impl Script {
+    /// Describes the locks. With `is_online`, the columns are committed before they are filled.
+    pub fn lock_notes(&self, is_online: bool) -> Vec<String> {
+        let column = if is_online {
+            "all access waits for a moment while a column is added, and reads and writes continue while it is filled"
+        } else {
+            "all access waits while a column is added and filled"
+        };
+        let texts = [
+            (Lock::Column, column),
+            (
+                Lock::Access,
+                "all access waits from the recreation of constraints or settings until the commit",
+            ),
+            (
+                Lock::Writes,
+                "writes wait from the recreation of indexes, triggers or foreign keys until the commit",
+            ),
+        ];
+        let notes = texts.into_iter().filter_map(|(lock, text)| {
+            let tables = self.locks.iter().filter(|(other, _)| *other == lock);
+            let tables = list(tables.map(|(_, table)| table.clone()));
+            (!tables.is_empty()).then(|| format!("locks on {tables}: {text}"))
+        });
         notes.collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Undos that depend on columns: loops among the application's updates, and migrations.
 
 use super::{Shop, code};
-use holdfast_core::ErrorKind::Unsupported;
+use holdfast_core::ErrorKind::{Conflict, Unsupported};
 
 const USERS: &str = "CREATE TABLE users (id int PRIMARY KEY, name text, price int);
     INSERT INTO users SELECT n, 'Name', 1 FROM generate_series(1, 3000) n; ANALYZE users;";
@@ -105,5 +105,35 @@ fn a_migration_keeps_its_record_while_its_objects_stay() {
     assert_eq!(
         shop.sql("SELECT count(name), EXISTS (TABLE applied) FROM users"),
         "3000|f"
+    );
+}
+
+#[test]
+fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
+    let shop = Shop::start(
+        "CREATE TABLE users (id int PRIMARY KEY, phone text NOT NULL);
+        INSERT INTO users SELECT n, n FROM generate_series(1, 6000) n",
+    );
+    let event = &shop.accident("ALTER TABLE users DROP phone");
+    shop.sql("INSERT INTO users VALUES (0)");
+    let preview = shop.undo(event, &["--dry-run", "-o", "json"]).ok().text();
+    assert!(preview.contains("continue while it is filled"), "{preview}");
+    let stopped = shop.undo(event, &["--yes"]).expect_code(code(Conflict));
+    assert!(
+        stopped.stderr.contains("not null public.users.phone"),
+        "{stopped:?}"
+    );
+    assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
+
+    shop.sql("UPDATE users SET phone = '0' WHERE id = 0");
+    let _ = shop.undo(event, &["--yes"]).ok();
+    assert_eq!(
+        shop.sql("SELECT count(*) FROM users WHERE phone = id::text"),
+        "6001"
+    );
+    let events = shop.events(&[]);
+    assert!(
+        events.len() == 1 && events[0]["undone_at"].is_string(),
+        "{events:?}"
     );
 }

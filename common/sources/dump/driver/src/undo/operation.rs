@@ -230,7 +230,7 @@ impl Prepared {
                  --lock-tables, which makes all writes to their tables wait"),
             // The commit may have reached the server.
             fault if commit && self.order.is_in_wal() && matches!(fault.kind, ErrorKind::Unavailable | ErrorKind::Interrupted) => fault.with_hint(
-                "the database is either unchanged or completely undone; to be certain, run SELECT pg_switch_wal() and repeat the command"),
+                "the undo's last transaction is either complete or rolled back; to be certain, run SELECT pg_switch_wal() and repeat the command"),
             fault => advice.add_to(fault),
         })?;
         report.outcome.notes.extend_from_slice(&self.report.outcome.notes);

@@ -10,7 +10,7 @@ CREATE FUNCTION pg_temp.undo_is_independent(t undo_tables, places int[]) RETURNS
         AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = t.rel AND (tgenabled IN ('A', 'R') OR tgfoid = 'unique_key_recheck'::regproc))
         AND NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = t.rel)
     FROM undo_columns JOIN pg_attribute ON attrelid = t.rel AND attnum = number, LATERAL (SELECT t.description->'columns'->(place - 1)) e (c)
-    WHERE tab = t.tab AND place = ANY (places) AND role IN ('plain', 'stamp') AND attidentity = ''
+    WHERE tab = t.tab AND place = ANY (places) AND role IN ('plain', 'stamp', 'lost') AND attidentity = ''
         AND (atttypid, atttypmod) = ((c->>'type_oid')::oid, (c->>'type_modifier')::int)
         AND NOT t.description->'sequences' @> jsonb_build_array(jsonb_build_object('column', c->'name'))
         AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = t.rel AND contype IN ('f', 'x') AND attnum = ANY (conkey))

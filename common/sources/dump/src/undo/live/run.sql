@@ -165,6 +165,13 @@ BEGIN
     FROM undo_work JOIN undo_tables USING (tab) WHERE action = 'gone' GROUP BY rel;
     INSERT INTO undo_notes SELECT format('changes to unlogged tables are not in the WAL and are not undone; the database has %s', count(*))
     FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' HAVING count(*) > 0;
+    INSERT INTO undo_notes SELECT format('locks on %s: %s', string_agg(rel::text, ', ' ORDER BY tab),
+        CASE WHEN blocks_writes THEN 'writes wait until the commit' ELSE 'only the changed rows are locked' END)
+    FROM undo_tables, LATERAL (SELECT (SELECT (choices->'lock_tables')::bool FROM undo_options)
+        OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = rel AND (tgfoid = 'unique_key_recheck'::regproc) <> (tgenabled IN ('A', 'R')))) l (blocks_writes)
+    WHERE is_preview AND rel IS NOT NULL GROUP BY blocks_writes;
+    INSERT INTO undo_notes SELECT format('locks on %s: all access waits until the commit, because a rule is disabled', rel)
+    FROM undo_tables WHERE is_preview AND EXISTS (SELECT FROM pg_rewrite WHERE ev_class = rel AND ev_enabled IN ('A', 'R'));
     INSERT INTO undo_notes SELECT 'a preview writes nothing, so constraints and foreign keys were not tried'
         || CASE WHEN recreates_objects THEN ', nor were the recreated objects and their rows' ELSE '' END FROM undo_options o WHERE o.is_preview;
 END $$;
@@ -215,7 +222,7 @@ CREATE FUNCTION pg_temp.undo_report(examples_max int) RETURNS json LANGUAGE sql 
     ), items AS (
         SELECT coalesce(rel::text, description->>'name') AS name,
             coalesce(sum(count) FILTER (WHERE action = 'restore'), 0) AS restored,
-            coalesce(sum(count) FILTER (WHERE action = 'revert'), 0) + bulk AS reverted,
+            coalesce(sum(count) FILTER (WHERE action = 'revert'), 0) + bulk + (description->>'filled')::int8 AS reverted,
             coalesce(sum(count) FILTER (WHERE action = 'remove'), 0) AS removed,
             coalesce(sum(count) FILTER (WHERE action = 'done'), 0) AS already_undone,
             coalesce(sum(count) FILTER (WHERE action = 'conflict'), 0) AS conflicts,

@@ -122,6 +122,11 @@ impl Object {
         self.definition.contains(" GENERATED ALWAYS AS (")
     }
 
+    /// Whether adding this column may compute a value for each row. Volatile defaults call a function without arguments.
+    pub fn may_rewrite(&self) -> bool {
+        self.is_generated() || self.create.replace("now()", "").contains("()")
+    }
+
     /// Whether `other` is a version of this column or enum type that can hold all its values.
     pub fn is_extended_by(&self, other: &Self) -> bool {
         if self.key.kind == "COLUMN" {

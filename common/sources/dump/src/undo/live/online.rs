@@ -1,0 +1,70 @@
+//! The course of an undo that fills dropped columns in batches.
+
+use super::{Changes, Choices, Run, Work, setup};
+use crate::{Client, DumpError, Result, sql::list, undo::fill::Filler};
+use holdfast_job::undo::Outcome;
+use holdfast_restore::events::Undos;
+
+impl Changes {
+    /// Adds and fills the dropped columns before the transaction, unless a preview finds a reason to stop.
+    pub(super) fn apply_online(
+        &self,
+        target: &Client,
+        mut work: Work<'_>,
+        run: &Run<'_>,
+        choices: &Choices,
+    ) -> Result<Outcome> {
+        let preview = Run {
+            commit: false,
+            conflicts: None,
+            ..*run
+        };
+        if self.transact(target, &work, &preview, choices)?.conflicts() > 0 && !run.skip_conflicts {
+            return self.transact(
+                target,
+                &work,
+                &Run {
+                    commit: false,
+                    ..*run
+                },
+                choices,
+            );
+        }
+        let filler = Filler::new(
+            target,
+            &self.encoding,
+            self.event_ids(choices).map(Undos::marker_of_part),
+        );
+        let start = setup(&work.selection.parts, &work.schema, run, choices)?;
+        if !self.with_retries(run, choices, |_| filler.add_columns(&start, &work.schema.columns))? {
+            return self.transact(target, &work, run, choices);
+        }
+        let finish = |work: &mut Work<'_>| -> Result<Outcome> {
+            for part in work
+                .selection
+                .parts
+                .iter_mut()
+                .filter(|part| Filler::accepts(part))
+            {
+                let start = setup(std::slice::from_ref(part), &work.schema, run, choices)?;
+                filler.fill(&start, part)?;
+            }
+            if let Some(lost) = &self.lost {
+                let rest = lost.script(target, run.lock_timeout)?;
+                work.schema.before_rows = rest.before_rows;
+                work.schema.after_rows = rest.after_rows;
+            }
+            let outcome = self.transact(target, work, run, choices)?;
+            if outcome.is_committed {
+                return Ok(outcome);
+            }
+            let names = outcome.items.iter().filter(|item| item.conflicts > 0);
+            Err(DumpError::conflict(format!(
+                "later changes conflict with {}; resolve that and repeat the command, or add --skip-conflicts",
+                list(names.map(|item| item.name.clone()))
+            )))
+        };
+        finish(&mut work)
+            .map_err(|error| error.context("the dropped columns are back, but the rest of the undo stopped"))
+    }
+}
