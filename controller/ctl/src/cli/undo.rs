@@ -82,7 +82,7 @@ pub(crate) struct UndoArgs {
     /// For PostgreSQL: do not undo the changes to this table. May be repeated.
     #[arg(long = "skip-table", value_name = "SCHEMA.TABLE")]
     pub(crate) skip_tables: Vec<String>,
-    /// For PostgreSQL: revert only the updates of this column, such as users.name. May be repeated.
+    /// For PostgreSQL: revert only the updates of this column, such as users.name, or with * all changes of a burst. May be repeated.
     #[arg(long = "column", value_name = "COLUMN")]
     pub(crate) columns: Vec<String>,
     /// For PostgreSQL: cast the earlier values of this column to its current type. May be repeated.

@@ -120,7 +120,7 @@ pub(super) fn select<'s>(
                 });
                 let message = format!(
                     "{counts}. Some of them may be the application's, so nothing was changed. Name each column to revert \
-                     with --column, and leave transactions out with --exclude"
+                     with --column, or undo everything with --column '*'"
                 );
                 return Err(DumpError::undecided(message, arguments.collect()));
             }

@@ -226,7 +226,13 @@ trait Stage {
             ));
         }
         let undo_event = |event: &Value, options: &[&str]| {
-            let options = [&["--yes", "--remove-from=*", "-o", "json"], options].concat();
+            // Two updates of different columns can form a burst, which needs a decision.
+            let columns: &[&str] = if case.kind == Kind::TwoUpdates {
+                &["--column=*"]
+            } else {
+                &[]
+            };
+            let options = [&["--yes", "--remove-from=*", "-o", "json"], columns, options].concat();
             self.undo(event["id"].as_str().unwrap(), &options)
         };
         let undo = |options: &[&str]| undo_event(listed[0], options);

@@ -246,15 +246,28 @@ impl Prepared {
             .as_ref()
             .map_or(0, |extent| extent.transactions as usize);
         let is_proposed = order.from.is_none() && selected > order.events.len() + order.include.len();
-        if is_proposed { selected } else { 0 }
+        if is_proposed && !has_all_columns(order) {
+            selected
+        } else {
+            0
+        }
     }
+}
+
+/// Whether `--column '*'` confirms that all selected changes are to be undone.
+fn has_all_columns(order: &Order) -> bool {
+    order.columns.iter().any(|column| column == "*")
 }
 
 fn choices_of(order: &Order, markers: Vec<String>) -> Choices {
     Choices {
         prefer_old: order.prefer_old.clone(),
         remove_from: order.remove_from.clone(),
-        columns: order.columns.clone(),
+        columns: if has_all_columns(order) {
+            Vec::new()
+        } else {
+            order.columns.clone()
+        },
         converted: order.converted.clone(),
         successors: order.successors.clone(),
         burst_len: 0,
