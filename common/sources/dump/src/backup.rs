@@ -1,11 +1,14 @@
 //! Plans and runs the dump of a server.
 
 mod archive;
+mod contested;
 mod copy;
 mod omissions;
 mod parallel;
 mod rehearsal;
 mod session;
+
+pub use contested::Contested;
 
 use crate::{
     Client, Content, DumpError, Result, Settings,
@@ -16,7 +19,7 @@ use crate::{
     selection::{self, RELATIONS, Relation},
     watch,
 };
-use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_core::{Code, ErrorKind, HasKind as _, count_of};
 use holdfast_job::gap::{Cause, Gap};
 use omissions::Omissions;
 use parallel::Parallel;
@@ -82,6 +85,7 @@ pub struct Plan {
     manifest: Manifest,
     reads_passwords: bool,
     yield_to_locks: bool,
+    contested: Contested,
     snapshot: Option<String>,
     jobs: Option<usize>,
     /// Further arguments of `pg_dump`, which restrict the dump to a copy.
@@ -150,6 +154,7 @@ impl Plan {
             },
             reads_passwords,
             yield_to_locks: settings.yield_to_locks,
+            contested: Contested::default(),
             snapshot: None,
             jobs: settings.jobs,
             restriction: Vec::new(),
@@ -412,6 +417,11 @@ impl Plan {
         for database in &self.manifest.databases {
             let name = &database.name;
             let has_blocked_session = self.dump_database(database, store, &mut warnings);
+            if let Err(error) = &has_blocked_session
+                && let Some(table) = error.contested_table()
+            {
+                self.contested.add(name, table);
+            }
             if has_blocked_session.map_err(|error| error.context(format!("database {name:?}")))? {
                 warnings.push(format!(
                     "a session had to wait for the dump of database {name:?}; see yield_to_locks"
@@ -454,12 +464,24 @@ impl Plan {
         warnings: &mut Vec<String>,
     ) -> Result<bool> {
         let client = self.dump_client(database);
+        let contested = self.contested.tables(&database.name);
+        let is_contested = !contested.is_empty();
         // An archive without definitions is ordered by foreign keys, so large tables cannot be moved to its end.
-        if self.manifest.content == Content::All && self.jobs != Some(1) {
-            let mut parallel = Parallel::new(&client);
+        if self.manifest.content == Content::All && (is_contested || self.jobs != Some(1)) {
+            if self.snapshot.is_none() {
+                self.await_truncation(database)?;
+            }
+            let mut parallel = Parallel::new(&client, contested);
             match parallel.start(self, database) {
                 Ok(Some(contents)) => return parallel.run(contents, store, &database.path()),
                 Ok(None) => {}
+                // `pg_dump` alone would yield again, or would read a truncated table as empty.
+                Err(error)
+                    if is_contested
+                        && (error.contested_table().is_some() || error.kind() == ErrorKind::Timeout) =>
+                {
+                    return Err(error.with_code(Code::Yielded));
+                }
                 Err(error) => warnings.push(format!(
                     "database {:?} was dumped on one connection, because a parallel dump could not start: {}",
                     database.name,

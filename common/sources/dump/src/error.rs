@@ -121,6 +121,8 @@ pub struct DumpError {
     kind: ErrorKind,
     message: String,
     code: Option<Code>,
+    /// The table that another session has locked or changed, if that stopped a dump.
+    contested_table: Option<Box<str>>,
     /// Whether a program reported an error that no known property of the host or connection explains.
     is_unexplained: bool,
     /// The statements that failed, if the program continued after each and finished.
@@ -136,6 +138,7 @@ impl DumpError {
             kind,
             message: message.into(),
             code: None,
+            contested_table: None,
             is_unexplained: false,
             failures: Vec::new(),
             arguments: Vec::new(),
@@ -216,6 +219,17 @@ impl DumpError {
         }
     }
 
+    pub(crate) fn with_contested_table(self, table: &str) -> Self {
+        Self {
+            contested_table: Some(table.into()),
+            ..self
+        }
+    }
+
+    pub(crate) fn contested_table(&self) -> Option<&str> {
+        self.contested_table.as_deref()
+    }
+
     pub(crate) fn with_failures(self, failures: Vec<Failure>) -> Self {
         Self { failures, ..self }
     }
@@ -277,6 +291,7 @@ impl DumpError {
                 advice.map_or_else(String::new, |advice| format!("; {advice}"))
             ),
             code: None,
+            contested_table: None,
             is_unexplained: cause.is_none(),
             failures: Vec::new(),
             arguments: Vec::new(),

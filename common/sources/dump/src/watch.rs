@@ -130,14 +130,20 @@ impl Watch {
         let waiters = self
             .waiters
             .get_or_init(|| Waiters::start(&self.client, &self.application));
+        let conflict = |message: &str| match waiters.table() {
+            Some(table) => DumpError::unavailable(message)
+                .context(format!("table {table}"))
+                .with_contested_table(table),
+            None => DumpError::unavailable(message),
+        };
         let error = match *self.conflict() {
             Conflict::Continue => None,
             Conflict::Abort => waiters
                 .has_found()
-                .then(|| DumpError::unavailable(YIELDED).with_code(Code::Yielded)),
-            Conflict::AbortUnlessRuledOut if waiters.has_found() => Some(DumpError::unavailable(
-                "another session waited for one of its locks",
-            )),
+                .then(|| conflict(YIELDED).with_code(Code::Yielded)),
+            Conflict::AbortUnlessRuledOut if waiters.has_found() => {
+                Some(conflict("another session waited for one of its locks"))
+            }
             Conflict::AbortUnlessRuledOut => waiters.error(),
         };
         if let Some(error) = error {

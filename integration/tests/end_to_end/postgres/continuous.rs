@@ -9,6 +9,7 @@ mod migrations;
 mod property;
 mod ranges;
 mod replay;
+mod truncations;
 mod wal_bound;
 
 use holdfast_integration::{

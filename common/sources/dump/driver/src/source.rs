@@ -3,6 +3,7 @@
 //! The programs run as the agent's user and write no files, as the sandbox of its service requires.
 
 mod bases;
+mod contested;
 mod copier;
 mod export;
 mod follower;
@@ -87,6 +88,7 @@ impl PostgresDump {
                 cancel: Arc::clone(&context.cancel),
             }),
             base: None,
+            source: source.clone(),
             server,
             settings: self.0.clone(),
             cancel: Arc::clone(&context.cancel),
@@ -122,6 +124,7 @@ impl SourceKind for PostgresDump {
 /// One backup of a server's databases.
 #[derive(Clone)]
 struct Backup {
+    source: SourceRef,
     server: Server,
     settings: Settings,
     cancel: Arc<AtomicBool>,
@@ -181,10 +184,13 @@ impl Backup {
         streams: &mut StreamWriter<'_>,
         previous: Option<SnapshotId>,
     ) -> Result<(Written, Option<FinishedBase>)> {
-        let mut plan = self.plan()?;
+        let mut plan = self.plan()?.with_contested(contested::of(&self.source));
         let Some(exporter) = &self.exporter else {
             return Ok((Self::dump(plan, streams, || {})?, None));
         };
+        for database in plan.databases() {
+            plan.await_truncation(database)?;
+        }
         let mut export = exporter.export(previous);
         if let Ok(export) = &export {
             plan = plan.at_snapshot(&export.snapshot.name);
@@ -237,6 +243,7 @@ impl Capture for Backup {
         };
         let (mut outcome, ((notes, closed_databases, archives, gaps), base)) =
             written.await.map_err(retry)?;
+        contested::forget(&self.source);
         self.base = base;
         outcome.measures.items = Some(archives.values().map(|size| size.count).sum());
         // The databases that a restore leaves behind are meant to be dropped.

@@ -6,16 +6,20 @@
 //! While the connections take their locks, one may queue behind a migration that waits for another, and the server
 //! cannot detect that deadlock. So the start gives up on any conflict, before it has stored anything. Afterwards no
 //! connection needs another lock on a table, and none waits for the others.
+//!
+//! `pg_dump` holds its locks on all tables until it exits. If a table is contested, the workers therefore read the small
+//! tables too. A worker takes each lock after its own savepoint, and releases it by rolling back to that savepoint.
 
 use super::{
     Plan, Store, StorePart,
     archive::{Block, Contents},
+    contested,
     session::{Session, ended},
 };
 use crate::{
     Client, DumpError, Result,
     manifest::Database,
-    sql::{list, literal, quoted},
+    sql::{literal, quoted},
     watch::{Conflict, Watch},
 };
 use serde::Deserialize;
@@ -71,6 +75,8 @@ struct Table {
     columns: String,
     /// The statement that loads the rows, in the database's encoding, as hexadecimal digits.
     load: String,
+    /// Its position among the contested tables.
+    rank: Option<usize>,
     /// The index of the worker.
     #[serde(skip)]
     worker: usize,
@@ -93,16 +99,19 @@ pub(super) struct Parallel {
     /// In the order of their blocks.
     tables: Vec<Table>,
     encoding: String,
+    /// The tables that are read first, in this order.
+    contested: Vec<String>,
 }
 
 impl Parallel {
-    pub fn new(client: &Client) -> Self {
+    pub fn new(client: &Client, contested: Vec<String>) -> Self {
         Self {
             watch: Arc::new(Watch::new(client, Conflict::AbortUnlessRuledOut)),
             workers: Vec::new(),
             pg_dump: None,
             tables: Vec::new(),
             encoding: String::new(),
+            contested,
         }
     }
 
@@ -119,10 +128,14 @@ impl Parallel {
         let client = &watch.client;
         let begin_at = |name: &str| format!("{BEGIN}; SET TRANSACTION SNAPSHOT {}", literal(name));
         let begin = plan.snapshot.as_deref().map_or_else(|| BEGIN.into(), begin_at);
+        let is_contested = !self.contested.is_empty();
+        let bytes_min = if is_contested { 0 } else { TABLE_BYTES_MIN };
+        let rank = contested::rank(&self.contested);
         self.workers.push(Session::start(client.psql()?, &watch)?);
         let (snapshot, tables, free): (String, Vec<Table>, usize) = self.workers[0].query(&format!(
             "{begin}; SELECT jsonb_build_array(pg_export_snapshot(), coalesce(jsonb_agg(t), '[]'), ({FREE_CONNECTIONS})) \
-             FROM ({TABLES} AND bytes >= {TABLE_BYTES_MIN} ORDER BY bytes DESC LIMIT {TABLES_MAX}) t"
+             FROM (SELECT *, {rank} AS rank \
+             FROM ({TABLES} AND bytes >= {bytes_min} ORDER BY bytes DESC LIMIT {TABLES_MAX}) c) t"
         ))?;
         self.encoding.clone_from(&database.encoding);
         self.tables = tables;
@@ -131,9 +144,15 @@ impl Parallel {
             let name = table.quoted();
             (database.encoding == "UTF8" || name.is_ascii()) && !database.omitted_tables.contains(&name)
         });
-        let jobs = assign(&mut self.tables, plan.jobs, free / FREE_SHARE);
-        if jobs < 2 {
+        let jobs = assign(&mut self.tables, plan.jobs, (free / FREE_SHARE).max(1));
+        let jobs_min = if is_contested { 1 } else { 2 };
+        if jobs < jobs_min {
             return Ok(None);
+        }
+        if is_contested {
+            // Small tables follow, because a job that has not been noticed yet most likely reloads one of those.
+            self.tables
+                .sort_by_key(|table| (table.rank.unwrap_or(usize::MAX), table.bytes));
         }
 
         for worker in 0..jobs {
@@ -142,9 +161,11 @@ impl Parallel {
                 self.workers[worker].send(&begin_at(&snapshot))?;
             }
             let tables = self.tables.iter().filter(|table| table.worker == worker);
+            let lock = |table: &Table| format!("LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table.quoted());
+            // The last lock is released first. `psql` sends statements that are separated by `\;` in one request.
+            let locks = Vec::from_iter(tables.rev().map(lock)).join(r"\; SAVEPOINT unread\; ");
             self.workers[worker].query::<u8>(&format!(
-                "SET lock_timeout = '{LOCK_TIMEOUT}'; LOCK TABLE {} IN ACCESS SHARE MODE; SET lock_timeout = 0; SELECT 0",
-                list(tables.map(|table| format!("ONLY {}", table.quoted())))
+                "SET lock_timeout = '{LOCK_TIMEOUT}'; SAVEPOINT unread; {locks}; SELECT 0"
             ))?;
         }
         let mut process = plan.pg_dump(client, database, Some(&snapshot))?;
@@ -164,16 +185,17 @@ impl Parallel {
         // A table that was truncated or rewritten between the snapshot and its lock would appear empty. In a new session,
         // the functions see the current catalog, while `pg_class` is read from the snapshot.
         let changed: Vec<String> = client.query(&format!(
-            "{}; SELECT to_json(ARRAY(SELECT relname FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't' \
+            "{}; SELECT to_json(ARRAY(SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't' \
              AND relfilenode <> 0 AND (pg_relation_filenode(oid) IS DISTINCT FROM relfilenode \
              OR (pg_identify_object('pg_class'::regclass, oid, 0)).identity <> \
                 format('%I.%I', (SELECT nspname FROM pg_namespace n WHERE n.oid = relnamespace), relname)) LIMIT 1))",
             begin_at(&snapshot)
         ))?;
         match changed.first() {
-            Some(name) => Err(DumpError::conflict(format!(
-                "table {name:?} was changed before it was locked"
-            ))),
+            Some(name) => Err(
+                DumpError::conflict(format!("table {name} was changed before it was locked"))
+                    .with_contested_table(name),
+            ),
             None => Ok(Some(contents)),
         }
     }
@@ -218,7 +240,8 @@ impl Parallel {
                         let name = table.quoted();
                         // `psql` exits at an error, so the final line proves that `COPY` succeeded.
                         worker.send(&format!(
-                            r"COPY {name} ({}) TO STDOUT (ENCODING {encoding}); SELECT E'\\.'",
+                            "SET lock_timeout = 0; COPY {name} ({}) TO STDOUT (ENCODING {encoding}); \
+                             ROLLBACK TO unread\\; RELEASE unread\\; SELECT E'\\\\.'",
                             table.columns
                         ))?;
                         sizes.push(store(
@@ -242,7 +265,7 @@ impl Parallel {
 }
 
 /// Gives each table, from the largest, to the worker with the least work, and sorts the tables by name. Returns the
-/// number of workers.
+/// number of workers, each of which has a table.
 fn assign(tables: &mut [Table], jobs: Option<usize>, jobs_max: usize) -> usize {
     let total: u64 = tables.iter().map(|table| table.bytes).sum();
     let default = if total >= DEFAULT_BYTES_MIN {
@@ -255,7 +278,8 @@ fn assign(tables: &mut [Table], jobs: Option<usize>, jobs_max: usize) -> usize {
     for table in tables.iter_mut() {
         if let Some((worker, load)) = loads.iter_mut().enumerate().min_by_key(|(_, load)| **load) {
             table.worker = worker;
-            *load += table.bytes;
+            // A table that was never analysed has no size.
+            *load += table.bytes.max(1);
         }
     }
     tables.sort_by_cached_key(Table::quoted);

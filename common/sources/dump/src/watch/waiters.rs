@@ -26,7 +26,8 @@ pub(super) struct Waiters {
 
 #[derive(Default)]
 struct Shared {
-    has_found: AtomicBool,
+    /// Set when a session waits. It has the table, unless the session waits for another kind of lock.
+    found: OnceLock<Option<String>>,
     /// The first failure of the check.
     error: OnceLock<DumpError>,
 }
@@ -38,8 +39,10 @@ impl Waiters {
         client.cancel = Arc::default();
         let (stop, results) = (Arc::clone(&client.cancel), Arc::clone(&shared));
         let query = format!(
-            "SELECT count(*) FROM pg_locks l JOIN pg_stat_activity a ON a.application_name = {} \
-             WHERE NOT l.granted AND a.pid = ANY (pg_blocking_pids(l.pid));\n",
+            "SELECT to_json(ARRAY(SELECT c.oid::regclass::text \
+             FROM pg_locks l JOIN pg_stat_activity a ON a.application_name = {} \
+             LEFT JOIN pg_class c ON c.oid = l.relation AND c.relkind IN ('r', 'p', 'm') \
+             WHERE NOT l.granted AND a.pid = ANY (pg_blocking_pids(l.pid)) ORDER BY 1 LIMIT 1));\n",
             literal(application)
         );
         let spawned = thread::Builder::new().spawn(move || {
@@ -60,7 +63,12 @@ impl Waiters {
     }
 
     pub fn has_found(&self) -> bool {
-        self.shared.has_found.load(Relaxed)
+        self.shared.found.get().is_some()
+    }
+
+    /// The qualified name of the table that a session has waited for.
+    pub fn table(&self) -> Option<&str> {
+        self.shared.found.get()?.as_deref()
     }
 
     pub fn error(&self) -> Option<DumpError> {
@@ -87,12 +95,14 @@ fn check_repeatedly(client: &Client, query: &str, shared: &Shared) -> Result<()>
             while !client.cancel.load(Relaxed) {
                 let started = Instant::now();
                 stdin.write_all(query.as_bytes())?;
-                let count = lines
+                let line = lines
                     .next()
                     .ok_or_else(|| DumpError::unavailable("the connection has ended"))??;
-                if count != "0" {
+                let mut tables: Vec<Option<String>> = serde_json::from_str(&line)
+                    .map_err(|_| DumpError::unsupported("the server's answer is not understood"))?;
+                if let Some(table) = tables.pop() {
                     tracing::info!("another session is waiting for a lock that the dump holds");
-                    shared.has_found.store(true, Relaxed);
+                    shared.found.get_or_init(|| table);
                     break;
                 }
                 thread::park_timeout((started.elapsed() * PAUSE_PER_CHECK).clamp(PAUSE.0, PAUSE.1));

@@ -2,7 +2,7 @@
 //!
 //! It has its own connection and never waits for the journal, so the slot stays bounded while the journal is blocked.
 
-use super::{DumpHost, bases::Bases, slot::query};
+use super::{DumpHost, bases::Bases, contested, slot::query};
 use holdfast_core::{Result, fault};
 use holdfast_driver_postgres::source::{LogicalConnection, hosts::Hosts, slot_name};
 use holdfast_dump::{
@@ -177,7 +177,9 @@ impl Prober<'_> {
                  synchronise them"
                     .to_owned()
             });
-            let (problems, warnings) = self.bases.findings();
+            let (problems, mut warnings) = self.bases.findings();
+            let database = self.settings.databases.first().map_or("", String::as_str);
+            warnings.extend(contested::warning(&self.context.source, database));
             self.context.report(|report| {
                 report.retained_bytes = state.slot.map_or(0, |slot| slot.retained_bytes);
                 report.problems = problem.into_iter().chain(problems).collect();
