@@ -22,6 +22,18 @@ impl Affected<'_> {
         self.after.or(self.before).map(Table::name).unwrap_or_default()
     }
 
+    /// The transactions that dropped its columns. `remaining` is as in [`Self::dropped`].
+    pub fn column_droppers(&self, remaining: &BTreeMap<u32, &Table>) -> BTreeSet<u32> {
+        let droppers = |before: &Table| {
+            let after = remaining.get(&before.oid)?;
+            let numbers = before.columns.keys();
+            Some(BTreeSet::from_iter(
+                numbers.filter_map(|number| after.dropped_by.get(number).copied()),
+            ))
+        };
+        self.before.and_then(droppers).unwrap_or_default()
+    }
+
     /// The table or its columns, if they are gone. `remaining` has the tables of the later schema, by their OIDs.
     pub fn dropped(&self, remaining: &BTreeMap<u32, &Table>, later: &Schema) -> Vec<DroppedObject> {
         let Some(before) = self.before.filter(|table| table.is_streamed()) else {

@@ -31,6 +31,7 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
             ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND convalidated AND contype <> 'f' ORDER BY 1)),
         'has_own_types', coalesce(has_own_types, false), 'has_object_names', coalesce(has_object_names, false),
         'label_columns', coalesce(label_columns, '{}'),
+        'dropped_by', coalesce(dropped_by, '{}'),
         'columns', coalesce(columns, '{}'), 'xids', xids || (SELECT xmin::text::int8 FROM pg_type WHERE oid = reltype))
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
@@ -39,6 +40,7 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
             bool_or(atttypid IN (SELECT oid FROM pg_type WHERE typnamespace = 11 AND typname ~ '^_?reg')) AS has_object_names,
             array_agg(encode(convert_to(attname, getdatabaseencoding()), 'hex')) FILTER (WHERE atttypid IN (
                 SELECT unnest(ARRAY[oid, typarray]) FROM pg_type WHERE oid >= 16384 AND typtype <> 'b')) AS label_columns,
+            json_object_agg(attnum, xmin::text::int8) FILTER (WHERE attisdropped) AS dropped_by,
             json_object_agg(attnum, quote_ident(attname)) FILTER (WHERE NOT attisdropped) AS columns
         FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0) a
     WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND nspname <> 'pg_catalog' ORDER BY nspname, relname";
@@ -94,6 +96,9 @@ pub(super) struct Table {
     pub has_own_types: bool,
     /// The quoted name of each column, by its number.
     pub columns: BTreeMap<u16, String>,
+    /// The transaction that dropped each former column, by its number.
+    #[serde(default)]
+    pub dropped_by: BTreeMap<u16, u32>,
     /// The transactions that last defined its name and its columns. They also reveal a change that was reverted.
     pub xids: BTreeSet<u32>,
 }

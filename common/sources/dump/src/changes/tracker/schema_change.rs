@@ -82,7 +82,11 @@ impl Tracker {
                 .tables
                 .get(&first.table.key())
                 .and_then(|known| known.last_xid);
-            let known = first_of(affected).filter(|_| first.column.is_some());
+            // The ID of a subtransaction matches no commit, so the table's last known alteration stands in for it.
+            let known = [&affected.column_droppers(&remaining), &affected.xids]
+                .into_iter()
+                .find_map(|xids| commits.iter().rfind(|commit| xids.contains(&commit.xid)).copied())
+                .filter(|_| first.column.is_some());
             let commit = known.or_else(|| {
                 self.window
                     .likely_drop(last_xid.filter(|_| first.column.is_none()), &definers)

@@ -205,6 +205,16 @@ fn a_schema_change_copies_only_the_affected_tables_and_dates_the_drops() {
 }
 
 #[test]
+fn a_column_is_dropped_by_its_own_transaction_and_not_by_an_earlier_alteration() {
+    let items = after_change(|tables| {
+        tables[0].columns.remove(&2);
+        tables[0].dropped_by = [(2, 7)].into();
+        tables[0].xids = [6, 7].into();
+    });
+    assert!(items.contains("dropped note|commit 7"), "{items}");
+}
+
+#[test]
 fn a_marker_needs_a_later_probe_that_saw_every_earlier_commit() {
     let mut tracker = tracker();
     assert_eq!(mark(&mut tracker, u32::MAX, "other 1 1500"), None);
