@@ -382,6 +382,7 @@ impl Tracker {
             return Ok(());
         }
         open.last_unknown.clone_from(&self.key);
+        self.window.note_unknown_table(&self.key);
         // The fingerprint misses a schema that is renamed and renamed back.
         let split = |key: &[u8]| key.iter().position(|byte| *byte == 0).unwrap_or(0);
         let (schema, name) = self.key.split_at(split(&self.key));

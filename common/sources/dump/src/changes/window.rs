@@ -8,6 +8,8 @@ const COMMITS_MAX: usize = 1 << 20;
 /// Maximum number of labels that are remembered for one table, and the maximum length of a label.
 const LABELS_MAX: usize = 100;
 const LABEL_LEN_MAX: usize = 63;
+/// Maximum number of unknown tables that are remembered.
+const UNKNOWN_MAX: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Commit {
@@ -23,6 +25,8 @@ pub(super) struct Window {
     commits: Vec<Commit>,
     /// Whether a change named an unknown table, which may have existed only within the window.
     pub has_unknown_table: bool,
+    /// The keys of the first of those tables.
+    pub unknown_tables: BTreeSet<Vec<u8>>,
     /// By a table's position in the schema, the values of its columns that may contain labels. `None` if they are too many
     /// or too long.
     labels: BTreeMap<usize, Option<BTreeSet<Vec<u8>>>>,
@@ -32,6 +36,12 @@ impl Window {
     pub fn push(&mut self, commit: Commit) {
         if self.commits.len() < COMMITS_MAX {
             self.commits.push(commit);
+        }
+    }
+
+    pub fn note_unknown_table(&mut self, key: &[u8]) {
+        if self.unknown_tables.len() < UNKNOWN_MAX {
+            self.unknown_tables.insert(key.to_vec());
         }
     }
 

@@ -75,7 +75,8 @@ impl Tracker {
         })?;
         let remaining = BTreeMap::from_iter(schema.tables.iter().map(|table| (table.oid, table)));
         let mut drops = BTreeMap::<u64, (Commit, Vec<DroppedObject>)>::new();
-        for affected in difference.values() {
+        let swapped = self.swapped(&earlier, schema, &difference);
+        for (_, affected) in difference.iter().filter(|(key, _)| !swapped.contains(*key)) {
             let objects = affected.dropped(&remaining, schema);
             let Some(first) = objects.first() else { continue };
             let last_xid = self
@@ -129,6 +130,34 @@ impl Tracker {
             self.schema = Arc::clone(schema);
         }
         Ok(true)
+    }
+
+    /// The keys of the tables whose place was taken by a table that had been filled under another name. Such a swap is
+    /// routine, unlike a table that is dropped and created again.
+    fn swapped<'s>(
+        &self,
+        earlier: &Schema,
+        later: &Schema,
+        difference: &Difference<'s>,
+    ) -> BTreeSet<&'s str> {
+        let has_oid = |schema: &Schema, oid: u32| schema.tables.iter().any(|table| table.oid == oid);
+        let mut renamed = BTreeSet::new();
+        let mut created = BTreeSet::new();
+        for (key, affected) in difference {
+            match affected.before.zip(affected.after) {
+                Some((before, after)) if before.oid == after.oid || has_oid(later, before.oid) => {}
+                Some((_, after)) if has_oid(earlier, after.oid) => _ = renamed.insert(*key),
+                Some(_) => _ = created.insert(*key),
+                None => {}
+            }
+        }
+        // A table that was created and renamed within the window shows only as changes to a name that is gone.
+        let unknown = self.window.unknown_tables.iter().map(hex::encode);
+        let vanished = unknown.filter(|key| later.tables.iter().all(|table| table.key != *key));
+        if vanished.count() >= created.len() {
+            renamed.append(&mut created);
+        }
+        renamed
     }
 
     /// Adds the tables that keep their columns, but whose stored rows may not fit the later definitions.
