@@ -8,6 +8,7 @@ mod difference;
 mod entry;
 mod files;
 pub mod incident;
+pub mod layout;
 pub mod note;
 pub mod range;
 pub mod readiness;

@@ -1,5 +1,6 @@
 //! The position of a dump in the logical stream.
 
+use super::{layout::Layout, note::TableName, schema::Schema};
 use crate::{DumpError, Result};
 use holdfast_core::{ErrorKind, SnapshotId, StreamPosition};
 use serde::{Deserialize, Serialize};
@@ -62,16 +63,20 @@ pub struct StoredBase {
     /// The server's system identifier. Older dumps do not record it.
     #[serde(default)]
     pub system_id: Option<u64>,
+    /// The identities of its tables. Version 0.4.0 does not record them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layouts: Vec<(TableName, Layout)>,
 }
 
 impl StoredBase {
     /// A dump of the snapshot `cut`, which determines the LSN and the time of `base`.
-    pub fn new(base: Base, cut: Cut, system_id: u64) -> Self {
+    pub fn new(base: Base, cut: Cut, system_id: u64, schema: &Schema) -> Self {
         let (lsn, time_us) = (cut.lsn, cut.time_us);
         Self {
             base: Base { lsn, time_us, ..base },
             visible: Some(cut.visible),
             system_id: Some(system_id),
+            layouts: schema.layouts(),
         }
     }
 
@@ -96,6 +101,7 @@ impl From<Base> for StoredBase {
             base,
             visible: None,
             system_id: None,
+            layouts: Vec::new(),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A *window* is the time between two consecutive `Vouch` entries. A *copy* is a dump of the definitions or of some
 //! tables. It is stored in the stream, and replaces that part of the base.
 
-use super::Cut;
+use super::{Cut, layout::Layout};
 use holdfast_postgres::quote::{identifier_bytes, identifier_if_needed};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
@@ -89,6 +89,11 @@ impl TableName {
         String::from_utf8_lossy(&self.key()).replace('\0', ".")
     }
 
+    /// The table that a change names.
+    pub fn of(table: &super::decode::Table<'_>) -> Self {
+        Self::from_key(&[&table.schema.unquoted()[..], b"\0", &table.name.unquoted()].concat())
+    }
+
     /// The inverse of [`Self::key`].
     pub(crate) fn from_key(key: &[u8]) -> Self {
         let parts = Vec::from_iter(key.split(|byte| *byte == 0).map(identifier_if_needed));
@@ -123,6 +128,9 @@ pub struct ChangedTable {
     pub(super) needs_copy: bool,
     /// The first commit that is known to have changed its definition.
     pub(super) since_lsn: Option<u64>,
+    /// The table of this name afterwards. Version 0.4.0 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) layout: Option<Layout>,
 }
 
 /// Why a change cannot be replayed.

@@ -31,7 +31,8 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
             ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND convalidated AND contype <> 'f' ORDER BY 1)),
         'has_own_types', coalesce(has_own_types, false), 'has_object_names', coalesce(has_object_names, false),
         'label_columns', coalesce(label_columns, '{}'),
-        'dropped_by', coalesce(dropped_by, '{}'),
+        'dropped_by', coalesce(dropped_by, '{}'), 'blanks', coalesce(blanks, '{}'),
+        'references', ARRAY(SELECT DISTINCT confrelid::regclass::text FROM pg_constraint WHERE conrelid = c.oid AND contype = 'f'),
         'columns', coalesce(columns, '{}'), 'xids', xids || (SELECT xmin::text::int8 FROM pg_type WHERE oid = reltype))
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
@@ -41,6 +42,7 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
             array_agg(encode(convert_to(attname, getdatabaseencoding()), 'hex')) FILTER (WHERE atttypid IN (
                 SELECT unnest(ARRAY[oid, typarray]) FROM pg_type WHERE oid >= 16384 AND typtype <> 'b')) AS label_columns,
             json_object_agg(attnum, xmin::text::int8) FILTER (WHERE attisdropped) AS dropped_by,
+            json_object_agg(quote_ident(attname), left(array_to_string(attmissingval, ''), 200)) FILTER (WHERE atthasmissing) AS blanks,
             json_object_agg(attnum, quote_ident(attname)) FILTER (WHERE NOT attisdropped) AS columns
         FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0) a
     WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND nspname <> 'pg_catalog' ORDER BY nspname, relname";
@@ -99,6 +101,12 @@ pub(super) struct Table {
     /// The transaction that dropped each former column, by its number.
     #[serde(default)]
     pub dropped_by: BTreeMap<u16, u32>,
+    /// The beginning of the value that an added column has in the older rows, by its quoted name.
+    #[serde(default)]
+    pub blanks: BTreeMap<String, String>,
+    /// The quoted names of the tables that its foreign keys reference.
+    #[serde(default)]
+    pub references: Vec<String>,
     /// The transactions that last defined its name and its columns. They also reveal a change that was reverted.
     pub xids: BTreeSet<u32>,
 }

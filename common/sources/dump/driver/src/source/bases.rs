@@ -161,7 +161,7 @@ impl Exporter {
             .ok_or_else(|| fault::internal("the dump has no archive"))??;
         let has_same_schema = [&snapshot.fingerprint, &locked.schema.fingerprint] == [&base.fingerprint; 2];
         let base = match (has_same_schema, locked.new_files.is_empty()) {
-            (true, true) => Ok(StoredBase::new(base, snapshot.cut, system_id)),
+            (true, true) => Ok(StoredBase::new(base, snapshot.cut, system_id, &locked.schema)),
             (true, false) => Err("a table was truncated or rewritten as the dump began".into()),
             (false, true) => Err("the schema changed as the dump began".into()),
             (false, false) => {

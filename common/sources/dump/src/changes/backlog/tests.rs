@@ -11,6 +11,7 @@ fn alter(backlog: &mut Backlog, period: [UnixMillis; 2], table: &str) {
         table: name(table),
         needs_copy: true,
         since_lsn: None,
+        layout: None,
     };
     backlog.note_change(period, "altered".into(), true, &[changed]);
 }

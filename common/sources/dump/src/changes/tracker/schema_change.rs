@@ -4,6 +4,7 @@ use super::{Marker, Tracker, known_tables};
 use crate::changes::{
     Entry,
     difference::{Affected, Difference},
+    layout::Layout,
     note::{ChangedTable, DroppedObject, Note},
     range::End,
     schema::Schema,
@@ -68,6 +69,7 @@ impl Tracker {
             table: affected.name(),
             needs_copy: affected.after.is_some_and(|table| table.is_streamed()),
             since_lsn: first_of(affected).map(|commit| commit.lsn),
+            layout: affected.after.map(Layout::of),
         }));
         self.note(&Note::Changed {
             fingerprint: schema.fingerprint.clone(),

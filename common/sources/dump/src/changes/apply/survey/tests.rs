@@ -92,6 +92,7 @@ fn a_time_after_a_schema_change_is_exact_from_the_snapshot_of_its_finished_copy(
         table: table.clone(),
         needs_copy: true,
         since_lsn: None,
+        layout: None,
     }];
     let order = CopyOrder {
         id: 1,
