@@ -187,18 +187,10 @@ impl Order {
             lock_timeout_ms: self.lock_timeout_ms,
             ..Self::default()
         };
-        let without_selection = Self {
-            from: None,
-            through: None,
-            include: Vec::new(),
-            exclude: Vec::new(),
-            end: None,
-            ..self.clone()
-        };
-        let is_logical = matches!(self.events[..], [EventId::Transaction(_), ..]);
+        let is_logical = matches!(ids.first(), Some(EventId::Transaction(_)));
         let is_foreign = |id: &EventId| {
             std::mem::discriminant(id) != std::mem::discriminant(&ids[0])
-                || matches!(id, EventId::Postgres(..)) != self.is_in_wal()
+                || (!is_logical && matches!(id, EventId::Postgres(..)) != self.is_in_wal())
         };
         let problems = [
             (
@@ -212,10 +204,6 @@ impl Order {
             (
                 self.from.is_none() && (!self.tables.is_empty() || !self.operations.is_empty()),
                 "--table and --operation narrow the range of --from and --through; to leave a table of an event alone, use --skip-table",
-            ),
-            (
-                is_logical && (self.events.len() > 1 || *self != without_selection),
-                "the events of a dump source are undone one at a time, the newest first",
             ),
             (
                 !is_logical && !self.is_in_wal() && *self != for_any_kind,

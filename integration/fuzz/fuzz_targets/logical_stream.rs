@@ -27,7 +27,7 @@ fn check_items(bytes: &[u8]) {
     let base = br#"{"position": {"stream": 1, "offset": 0}, "lsn": 1, "time_us": 1, "fingerprint": "", "from_dump": []}"#;
     let base = Base::parse(base).unwrap().unwrap();
     for target in [Target::Newest, Target::Time(100), Target::Before(20)] {
-        let (mut survey, mut search) = (Survey::new(&base, target), IncidentSearch::new(20, String::new()));
+        let (mut survey, mut search) = (Survey::new(&base, target), IncidentSearch::new([20].into()));
         let _ = Decoder::new().feed_items(0, bytes, |offset, item| {
             search.push(offset, item.clone())?;
             survey.push_item(offset, item)

@@ -221,7 +221,7 @@ impl Findings {
     pub fn incidents(&self) -> Vec<Entry> {
         let others = self
             .events()
-            .filter(|event| !matches!(event.id, EventId::Postgres(..)));
+            .filter(|event| !matches!(event.id, EventId::Postgres(..) | EventId::Transaction(_)));
         let mut entries: Vec<_> = others.cloned().map(Entry::of).collect();
         for entry in &mut entries {
             self.listing.mark_undone(entry);

@@ -19,6 +19,7 @@ mod commit;
 mod group;
 mod heap;
 mod incident;
+mod logical;
 mod mark;
 mod nearby;
 mod rows;
@@ -32,8 +33,8 @@ mod versions;
 
 pub use accident::{Accident, Damage, DamageKind, Summary};
 pub use backup::{BackupFiles, DatabaseFiles};
-pub use commit::is_mass_change;
 pub use incident::{Incident, Step, Unresolved};
+pub use logical::{LogicalScan, LogicalTable, LogicalTransaction};
 pub use mark::MarkScan;
 pub use nearby::{LeftOut, Stamp};
 pub use scan::{AccidentScan, ScanEnd};

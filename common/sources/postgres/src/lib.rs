@@ -57,7 +57,8 @@ pub use data_dir::{
 pub use error::PgError;
 pub use events::{
     Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Incident, LeftOut,
-    MarkScan, ScanEnd, Selected, Selection, Stamp, Step, Summary, Unresolved, Versions, is_mass_change,
+    LogicalScan, LogicalTable, LogicalTransaction, MarkScan, ScanEnd, Selected, Selection, Stamp, Step,
+    Summary, Unresolved, Versions,
 };
 pub use holdfast_core::Generation;
 pub use holdfast_job::wal::{Lsn, SystemId, TimelineId};

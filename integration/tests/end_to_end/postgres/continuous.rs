@@ -10,6 +10,7 @@ mod property;
 mod ranges;
 mod replay;
 mod truncations;
+mod undo;
 mod wal_bound;
 
 use holdfast_integration::{
@@ -179,6 +180,16 @@ impl Protected {
         self.wait_protected();
         let command = [&["events", SOURCE, "-o", "json"], options].concat();
         self.cluster.ctl(command).ok().rows()
+    }
+
+    /// Waits for the stream, and returns the listed incidents, oldest first.
+    pub(crate) fn incidents(&self, options: &[&str]) -> Vec<Value> {
+        self.wait_protected();
+        let command = [&["events", SOURCE, "-o", "json"], options].concat();
+        self.cluster.ctl(command).ok().json()["incidents"]
+            .as_array()
+            .unwrap()
+            .clone()
     }
 
     /// The output of `describe journal`, which includes the reasons for gaps.

@@ -1,6 +1,6 @@
 //! Finds drops, truncations and mass changes in the logical stream. The position of an event is that of its commit.
 
-mod tally;
+pub(crate) mod tally;
 
 use crate::{
     Driver,
@@ -8,22 +8,21 @@ use crate::{
 };
 use async_trait::async_trait;
 use holdfast_core::{StreamPosition, StreamRange, UnixMillis, exact_time};
-use holdfast_dump::changes::{Base, COMMIT_FRAME_LEN, Decoder, Entry, Item, note::Note};
+use holdfast_driver_postgres::events::add_summary;
+use holdfast_dump::changes::{Base, COMMIT_FRAME_LEN, Decoder, Entry, Item, StoredBase, note::Note};
 use holdfast_job::event::EventId;
-use holdfast_postgres::Lsn;
+use holdfast_postgres::LogicalScan;
 use holdfast_restore::{
     BlobOpener, Result, Snapshot, StreamReader,
     client::StreamEvents,
     events::{
-        Event, Findings,
+        Findings,
         findings::{OVERDUE, as_omission},
     },
 };
-use tally::Tally;
+use tally::{Tally, id_at};
 
 const SCOPE: &str = "only TRUNCATE, DELETE, UPDATE, and dropped tables and columns are searched; the time of a drop is an estimate";
-/// Maximum number of events that one transaction marks as undone.
-const UNDONE_MAX: usize = 1000;
 const GAP: &str = "the stream has a gap; see `holdfastctl describe journal`";
 const UNVERIFIED: &str =
     "the schema changed around that time; --accept-loss restores it without verification";
@@ -97,10 +96,10 @@ fn scan_spans(
     let query = findings.query;
     // For each span, the last base before the period, or else its first base. One suffices, because a replay can run
     // past later ones.
-    let mut bases: Vec<Option<Base>> = vec![None; streams.spans().len()];
+    let mut bases: Vec<Option<StoredBase>> = vec![None; streams.spans().len()];
     for snapshot in snapshots {
-        let base = match base_of(snapshot, opener).map(Option::flatten) {
-            Ok(Some(stored)) => stored.base,
+        let stored = match base_of(snapshot, opener).map(Option::flatten) {
+            Ok(Some(stored)) => stored,
             Ok(None) => continue,
             Err(error) => {
                 findings.omit(format!(
@@ -111,17 +110,17 @@ fn scan_spans(
                 continue;
             }
         };
-        let span = streams.span_at(base.position);
+        let span = streams.span_at(stored.base.position);
         let index = streams.spans().iter().position(|other| Some(*other) == span);
         if let Some(chosen) = index.and_then(|index| bases.get_mut(index))
-            && (chosen.is_none() || millis(base.time_us) < query.since)
+            && (chosen.is_none() || millis(stored.base.time_us) < query.since)
         {
-            *chosen = Some(base);
+            *chosen = Some(stored);
         }
     }
     // The time up to which the stream has been read, and why the next part could not be.
     let mut gap: Option<(UnixMillis, String)> = None;
-    for (index, (span, base)) in streams.spans().iter().zip(bases).enumerate() {
+    for (index, (span, stored)) in streams.spans().iter().zip(bases).enumerate() {
         // The ID of a stream is the time at which it began.
         let next = streams.spans().get(index + 1).map(|next| next.stream);
         if span.stream.0 > query.until
@@ -129,6 +128,7 @@ fn scan_spans(
         {
             continue;
         }
+        let base = stored.as_ref().map(|stored| stored.base.clone());
         let (offset, from) = match &base {
             Some(base) if span.start > 0 || millis(base.time_us) < query.since => {
                 (base.position.offset, millis(base.time_us))
@@ -143,22 +143,23 @@ fn scan_spans(
         if let Some((time, reason)) = gap.take() {
             findings.omit_period(time, Some(from), &reason);
         }
+        let exhaustive = findings
+            .listing
+            .filter
+            .includes_all
+            .then_some(query.since..=query.until);
         let mut scan = Scan {
             span: *span,
-            tally: Tally::new(
-                base.as_ref()
-                    .map(|base| base.row_estimates.clone())
-                    .unwrap_or_default(),
-            ),
+            tally: Tally::new(stored.as_ref(), LogicalScan::listing(query.threshold, exhaustive)),
             base,
-            xid: 0,
-            undone: Vec::new(),
             time: from,
             after_base: None,
             vouched: None,
             change: None,
         };
         let failure = scan.run(opener, streams, offset, findings)?;
+        scan.tally.scan.finish();
+        scan.list(findings);
         findings.cover(from, scan.time);
         scan.mark_unrecoverable(next.is_none(), findings);
         gap = failure
@@ -179,9 +180,6 @@ struct Scan {
     span: StreamRange,
     base: Option<Base>,
     tally: Tally,
-    xid: u32,
-    /// The events that the current transaction undoes.
-    undone: Vec<String>,
     /// The latest time that has been read.
     time: UnixMillis,
     /// The offset of the first commit that the base lacks.
@@ -213,13 +211,9 @@ impl Scan {
                 Err(error) => return as_omission(error).map(Some),
             };
             for record in batch.records() {
-                let on_item = |offset, item: Item<'_>| match item {
-                    Item::Entry(entry) => self.add(offset, entry, findings),
-                    Item::Note(note) => {
-                        self.add_note(offset, note);
-                        Ok(())
-                    }
-                    _ => Ok(()),
+                let on_item = |offset, item: Item<'_>| {
+                    self.add(offset, &item, findings);
+                    self.tally.push(offset, &item)
                 };
                 if let Err(error) = decoder.feed_items(record.offset, record.bytes, on_item) {
                     return as_omission(error.into()).map(Some);
@@ -229,53 +223,37 @@ impl Scan {
         Ok(None)
     }
 
-    fn add_note(&mut self, offset: u64, note: Note) {
-        match note {
-            Note::Changed { .. } => self.change = Some(offset),
-            Note::Undone(id) => self.undone.extend((self.undone.len() < UNDONE_MAX).then_some(id)),
-            Note::Dropped(objects) => self.tally.note_drops(objects),
-            _ => {}
-        }
-    }
-
-    fn add(&mut self, offset: u64, entry: Entry<'_>, findings: &mut Findings) -> holdfast_dump::Result<()> {
-        match entry {
-            Entry::Begin { xid } => {
-                self.xid = xid;
-                self.undone.clear();
-                self.tally.begin();
-            }
-            Entry::Change(text) => self.tally.count(text)?,
-            Entry::Commit { lsn, time_us } => {
-                let (time, damage) = (millis(time_us), self.tally.commit(findings.query.threshold));
-                self.time = self.time.max(time);
+    fn add(&mut self, offset: u64, item: &Item<'_>, findings: &mut Findings) {
+        match *item {
+            Item::Note(Note::Changed { .. }) => self.change = Some(offset),
+            Item::Entry(Entry::Commit { lsn, time_us }) => {
+                self.time = self.time.max(millis(time_us));
                 if self.after_base.is_none() && self.base.as_ref().is_some_and(|base| base.lsn < lsn) {
                     self.after_base = Some(offset);
                 }
-                if !self.undone.is_empty() {
-                    findings
-                        .listing
-                        .add_undos(self.undone.drain(..).map(|id| (id, time)).collect());
-                } else if !damage.is_empty() {
-                    let detail = format!("transaction {}, commit ends at {}", self.xid, Lsn(lsn));
-                    findings.add(Event::new(
-                        EventId::Transaction(self.position(offset)),
-                        time,
-                        damage,
-                        detail,
-                    ));
-                }
+                self.list(findings);
             }
-            Entry::Vouch { time_us, .. } => {
+            Item::Entry(Entry::Vouch { time_us, .. }) => {
                 self.time = self.time.max(millis(time_us));
                 self.mark_window(findings);
                 if self.base.as_ref().is_some_and(|base| base.time_us <= time_us) {
                     self.vouched = Some((offset, millis(time_us)));
                 }
             }
-            Entry::Sequences(_) => {}
+            _ => {}
         }
-        Ok(())
+    }
+
+    /// Moves the results so far to `findings`.
+    fn list(&mut self, findings: &mut Findings) {
+        findings.listing.add_undos(std::mem::take(&mut self.tally.undos));
+        for summary in self.tally.scan.take_summaries() {
+            let detail = format!("transaction {}", summary.xid);
+            let id_of = |mark| id_at(self.span.stream, mark);
+            if let Some(event) = add_summary(&mut findings.listing, summary, detail, id_of) {
+                findings.add(event);
+            }
+        }
     }
 
     /// Marks the events between the last `Vouch` and a schema change. The drops follow the note on that change.

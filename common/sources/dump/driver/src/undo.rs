@@ -11,6 +11,7 @@ mod operation;
 mod search;
 mod setting;
 mod states;
+mod stream_search;
 mod target;
 mod workspace;
 

@@ -6,11 +6,13 @@
 mod connection;
 mod digests;
 mod rules;
+mod steps;
 mod survey;
 mod table;
 mod timeline;
 
 pub use digests::{Digests, digests};
+pub use steps::{Steps, Turn};
 pub use survey::{Findings, Selection, Stop, Survey, Target};
 pub use timeline::{Sources, StaleTable, StoredCopy};
 
@@ -19,6 +21,8 @@ use crate::{
     changes::{
         Entry,
         decode::{self, Change, Column, Operation, Value},
+        incident::Incident,
+        layout::Blanks,
         note::TableName,
     },
     client::MONETARY_LOCALE,
@@ -27,7 +31,11 @@ use crate::{
 use connection::Connection;
 use holdfast_core::ErrorKind;
 use rules::Rules;
-use std::{collections::BTreeSet, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    rc::Rc,
+};
 use table::{Form, Table, Tables};
 
 /// Maximum number of prepared statements. Each set of unchanged TOAST values in a table needs its own.
@@ -51,6 +59,8 @@ pub struct Applier {
     tables: Tables,
     statements: usize,
     filter: Filter,
+    /// The altered tables that are replayed without their added columns, by their keys.
+    tolerated: BTreeMap<Vec<u8>, Blanks>,
 }
 
 /// Decides which tables a change is applied to.
@@ -110,6 +120,7 @@ impl Applier {
             connection,
             tables,
             statements: 0,
+            tolerated: BTreeMap::new(),
             filter: Filter {
                 rules: Rules::default(),
                 missing: lacks_extension.then(BTreeSet::new),
@@ -125,6 +136,49 @@ impl Applier {
     /// Skips the changes to all other tables. Call this after [`Self::select`].
     pub fn restrict(&mut self, tables: &BTreeSet<TableName>) {
         self.filter.rules.restrict(tables);
+    }
+
+    /// Replays these tables beyond their alterations, as long as the added columns remain blank. A change that misses its
+    /// row or inserts an existing key is then an error. Call this after [`Self::select`].
+    pub fn tolerate(&mut self, tables: &BTreeMap<TableName, Blanks>) {
+        for (table, blanks) in tables {
+            self.filter.rules.remove_limit(table);
+            self.tolerated.insert(table.key(), blanks.clone());
+        }
+    }
+
+    /// Hashes of the rows of these `tables` that a change affects. A table that has no unique key, or that is truncated
+    /// during the incident, counts as one row.
+    pub fn rows_of(
+        &self,
+        text: &[u8],
+        tables: &BTreeSet<TableName>,
+        incident: &Incident,
+    ) -> Result<Vec<u64>> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let mut hashes = Vec::new();
+        for named in &decode::head(text)?.tables {
+            let name = TableName::of(named);
+            let key = key_of(named);
+            let Some(table) = self.tables.get(&key).filter(|_| tables.contains(&name)) else {
+                continue;
+            };
+            if !table.is_unique || incident.truncated.contains(&name) {
+                hashes.push(hasher.hash_one(&key));
+                continue;
+            }
+            for row in rows_in(&mut decode::change(text)?) {
+                let values = row.iter().filter_map(|column| {
+                    let index = table.positions.get(&column.name.unquoted()[..])?;
+                    match &column.value {
+                        Value::Text(value) if table.columns[*index].is_key => Some(&value[..]),
+                        _ => None,
+                    }
+                });
+                hashes.push(hasher.hash_one((&key, Vec::from_iter(values))));
+            }
+        }
+        Ok(hashes)
     }
 
     /// Applies a transaction that follows the selection. Call this for each of its entries, after [`Self::complete`].
@@ -170,7 +224,7 @@ impl Applier {
                 .for_each(|table| table.statements.clear());
             self.statements = 0;
         }
-        let change = match decode::change(text) {
+        let mut change = match decode::change(text) {
             Ok(change) => change,
             // A table that is not restored needs no key.
             Err(error) => {
@@ -184,6 +238,7 @@ impl Applier {
                 return Ok(());
             }
         };
+        let is_tolerated = self.remove_blanks(&mut change);
         let (name, operation, key, new) = match &change {
             Change::Insert { table, new } => (table, Operation::Insert, None, &new[..]),
             Change::Update { table, old_key, new } => {
@@ -196,12 +251,15 @@ impl Applier {
         let Some(table) = self.filter.find(&mut self.tables, name)? else {
             return Ok(());
         };
-        if self.filter.rules.is_unverified() && !fits(table, key.map(Vec::as_slice), new, operation) {
-            self.filter.rules.halt_if_unverified(&key_of(name));
+        if (is_tolerated || self.filter.rules.is_unverified())
+            && !fits(table, key.map(Vec::as_slice), new, operation)
+        {
+            self.filter.rules.halt(&key_of(name));
             return Ok(());
         }
         // The stream shows a rewrite as insertions of the existing rows.
-        let is_doubted = self.filter.rules.is_unverified() && self.filter.rules.has_limit(&key_of(name));
+        let is_lenient = self.filter.rules.is_unverified() && self.filter.rules.has_limit(&key_of(name));
+        let is_doubted = is_lenient || is_tolerated;
         let key = key
             .map(Vec::as_slice)
             .or((is_doubted && table.is_unique).then_some(new));
@@ -245,7 +303,7 @@ impl Applier {
                 let label = format!("a change to {}", table.label());
                 let statement = self
                     .connection
-                    .prepare(&sql, &types, label, table.is_filtered || is_doubted);
+                    .prepare(&sql, &types, label, table.is_filtered || is_lenient);
                 table.statements.push((form, Rc::clone(&statement)));
                 self.statements += 1;
                 statement
@@ -308,6 +366,32 @@ impl Applier {
         Ok(applied)
     }
 
+    /// Removes the added columns that have their blank values from a change. Returns whether its table is tolerated.
+    fn remove_blanks(&self, change: &mut Change<'_>) -> bool {
+        let key = match &*change {
+            _ if self.tolerated.is_empty() => return false,
+            Change::Insert { table, .. } | Change::Update { table, .. } | Change::Delete { table, .. } => {
+                key_of(table)
+            }
+            Change::Truncate { .. } => return false,
+        };
+        let Some((blanks, table)) = self.tolerated.get(&key).zip(self.tables.get(&key)) else {
+            return false;
+        };
+        let is_blank = |column: &Column<'_>| {
+            let blank = str::from_utf8(column.name.quoted())
+                .ok()
+                .and_then(|name| blanks.get(name));
+            column.value == blank.map_or(Value::Null, |blank| Value::Text(blank.as_bytes().to_vec().into()))
+        };
+        for row in rows_in(change) {
+            row.retain(|column| {
+                table.positions.contains_key(&column.name.unquoted()[..]) || !is_blank(column)
+            });
+        }
+        true
+    }
+
     /// The change lists every affected table, so neither children nor referencing tables are implied. It also lists
     /// partitioned and short-lived tables, which the definitions may lack.
     fn truncate(&mut self, names: &[decode::Table<'_>]) -> Result<()> {
@@ -355,6 +439,15 @@ impl Filter {
 
 fn key_of(name: &decode::Table<'_>) -> Vec<u8> {
     [&name.schema.unquoted()[..], b"\0", &name.name.unquoted()].concat()
+}
+
+/// The old key and the new row of a change, as far as it has them.
+fn rows_in<'c, 't>(change: &'c mut Change<'t>) -> Vec<&'c mut Vec<Column<'t>>> {
+    match change {
+        Change::Insert { new: row, .. } | Change::Delete { key: row, .. } => vec![row],
+        Change::Update { old_key, new, .. } => old_key.iter_mut().chain([new]).collect(),
+        Change::Truncate { .. } => Vec::new(),
+    }
 }
 
 /// Whether a change has the table's columns and their types, and identifies its row.

@@ -1,120 +1,270 @@
-//! Finds what the transaction of an event changed, and whether it was undone.
+//! Finds what the selected transactions of a stream changed, and what happened to those tables meanwhile.
 
 use super::{
-    Entry, Item, decode,
-    note::{DroppedObject, Note, SkipReason, TableName},
+    Entry, Item, StoredBase,
+    decode::{self, Operation},
+    layout::{Blanks, Layout},
+    note::{ChangedTable, DroppedObject, Note, SkipReason, TableName},
 };
-use crate::Result;
+use crate::{DumpError, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A transaction or, because their order is only estimated, all drops of one window.
+/// Maximum number of transactions from the first selected one to the last.
+const TRANSACTIONS_MAX: usize = 4_000_000;
+
+/// A committed transaction.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Transaction {
+    /// The offset of its `Begin`.
+    pub begin: u64,
+    /// The offset of its `Commit`.
+    pub commit: u64,
+    /// Its ID.
+    pub xid: u32,
+    /// The end of its commit record.
+    pub lsn: u64,
+    /// The server's time of its commit.
+    pub time_us: i64,
+    /// Whether it is undone.
+    pub is_selected: bool,
+}
+
+/// Selected transactions or, because their order is only estimated, all drops of one window.
 #[derive(Debug, Default)]
 pub struct Incident {
-    /// The offset of the `Begin` of its last transaction.
-    pub begin: u64,
-    /// The offsets of its commits.
-    pub commits: Vec<u64>,
-    /// The LSN of the last commit.
-    pub lsn: u64,
-    /// The server's time of the last commit.
-    pub time_us: i64,
-    /// The tables that it changed or dropped.
+    /// The transactions from the first selected one to the last.
+    pub transactions: Vec<Transaction>,
+    /// The tables that the selected ones changed or dropped.
     pub tables: BTreeSet<TableName>,
-    /// The tables whose changes are not stored.
+    /// The tables with a change by any of the transactions that is not stored.
     pub skipped: BTreeMap<TableName, SkipReason>,
     /// The dropped tables and columns.
     pub drops: Vec<DroppedObject>,
+    /// Whether the selection also has other transactions than these drops.
+    pub is_mixed: bool,
     /// Whether a `Vouch` follows it.
     pub is_vouched: bool,
-    /// The server's time of its last undo.
-    pub undone_us: Option<i64>,
+    /// The fingerprint at that `Vouch`.
+    pub(crate) fingerprint: String,
+    /// The tables that any of the transactions truncated.
+    pub(super) truncated: BTreeSet<TableName>,
+    /// The changes of definitions from the base to that `Vouch`, with the offsets of their notes.
+    changed: Vec<(u64, ChangedTable)>,
 }
 
-/// Reads the items from a base's position on, and then those of later streams.
+/// The tables of an incident as a replay defines them, and whether they are altered before the incident has ended.
+#[derive(Debug, Default)]
+pub struct Definitions {
+    /// The layouts that are known.
+    pub(crate) layouts: BTreeMap<TableName, Layout>,
+    /// The altered tables whose earlier columns can still be replayed.
+    pub tolerated: BTreeMap<TableName, Blanks>,
+    /// The other altered tables.
+    pub redefined: BTreeSet<TableName>,
+}
+
+impl Incident {
+    /// The selected transactions.
+    pub fn selected(&self) -> impl Iterator<Item = &Transaction> {
+        self.transactions
+            .iter()
+            .filter(|transaction| transaction.is_selected)
+    }
+
+    /// The transaction of the change at this offset, unless it was interrupted or is a repetition.
+    pub fn transaction_at(&self, offset: u64) -> Option<&Transaction> {
+        let index = self
+            .transactions
+            .partition_point(|transaction| transaction.commit < offset);
+        self.transactions
+            .get(index)
+            .filter(|transaction| transaction.begin < offset)
+    }
+
+    /// Describes its tables for a replay that has the definitions at this offset.
+    pub fn definitions(&self, base: &StoredBase, offset: u64) -> Definitions {
+        let mut found = Definitions::default();
+        let known = base
+            .layouts
+            .iter()
+            .filter(|(table, _)| self.tables.contains(table));
+        found.layouts.extend(known.cloned());
+        for (at, ChangedTable { table, layout, .. }) in &self.changed {
+            if !self.tables.contains(table) {
+                continue;
+            }
+            if *at < offset {
+                found.layouts.remove(table);
+                found
+                    .layouts
+                    .extend(layout.clone().map(|layout| (table.clone(), layout)));
+                continue;
+            }
+            let both = found.layouts.get(table).zip(layout.as_ref());
+            match both.and_then(|(earlier, later)| earlier.blanks_until(later)) {
+                Some(blanks) => found
+                    .tolerated
+                    .entry(table.clone())
+                    .or_default()
+                    .extend(blanks.clone()),
+                None => _ = found.redefined.insert(table.clone()),
+            }
+        }
+        found
+            .tolerated
+            .retain(|table, _| !found.redefined.contains(table));
+        found
+    }
+}
+
+/// The transaction that is being read.
+#[derive(Default)]
+struct Open {
+    begin: u64,
+    xid: u32,
+    tables: BTreeSet<TableName>,
+    truncated: BTreeSet<TableName>,
+    skipped: BTreeMap<TableName, SkipReason>,
+    drops: Vec<DroppedObject>,
+}
+
+/// Reads the items from a base's position on.
+#[derive(Default)]
 pub struct IncidentSearch {
-    /// The offset of the event's commit, and its ID.
-    event: (u64, String),
-    /// The open transaction, and whether it undoes the event.
-    open: (Incident, bool),
-    /// The drops of the current window.
-    drops: Incident,
-    found: Option<Incident>,
+    /// The offsets of the selected commits.
+    commits: BTreeSet<u64>,
+    open: Open,
+    /// The LSN of the last commit.
+    lsn: u64,
+    /// The drops of the current window, and those of the windows with a selected one.
+    window: Vec<(Transaction, Vec<DroppedObject>)>,
+    drops: Vec<(Transaction, Vec<DroppedObject>)>,
+    found: Incident,
 }
 
 impl IncidentSearch {
-    /// Starts the search for the event with this offset and ID.
-    pub fn new(offset: u64, id: String) -> Self {
+    /// Starts the search for the transactions whose commits have these offsets.
+    pub fn new(commits: BTreeSet<u64>) -> Self {
         Self {
-            event: (offset, id),
-            open: Default::default(),
-            drops: Incident::default(),
-            found: None,
+            commits,
+            ..Self::default()
         }
     }
 
-    /// Adds an item of the event's stream.
+    /// Adds an item. Returns whether no more are needed.
     ///
     /// # Errors
-    /// `Corrupt` if a change is invalid.
-    pub fn push(&mut self, offset: u64, item: Item<'_>) -> Result<()> {
-        self.push_later(&item);
-        if self.found.as_ref().is_some_and(|found| found.is_vouched) {
-            return Ok(());
-        }
-        let open = &mut self.open.0;
+    /// `Corrupt` if a change is invalid, and `Unsupported` if there are too many transactions.
+    pub fn push(&mut self, offset: u64, item: Item<'_>) -> Result<bool> {
+        let is_past = self.commits.last().is_none_or(|last| offset > *last);
         match item {
-            Item::Entry(Entry::Begin { .. }) => open.begin = offset,
-            Item::Entry(Entry::Change(text)) if offset < self.event.0 => {
-                for table in decode::head(text)?.tables {
-                    let key = [&table.schema.unquoted()[..], b"\0", &table.name.unquoted()].concat();
-                    open.tables.insert(TableName::from_key(&key));
+            Item::Entry(Entry::Begin { xid }) => {
+                self.open = Open {
+                    begin: offset,
+                    xid,
+                    ..Open::default()
                 }
             }
-            Item::Note(Note::Skipped { table, reason }) => _ = open.skipped.insert(table, reason),
-            Item::Note(Note::Dropped(objects)) => open.drops = objects,
-            Item::Entry(Entry::Commit { lsn, time_us }) => {
-                let mut open = std::mem::take(open);
-                (open.commits, open.lsn, open.time_us) = (vec![offset], lsn, time_us);
-                if !open.drops.is_empty() {
-                    open.commits.splice(..0, self.drops.commits.drain(..));
-                    open.drops.append(&mut self.drops.drops);
-                    open.tables = open.drops.iter().map(|object| object.table.clone()).collect();
-                    self.drops = open;
-                } else if offset == self.event.0 {
-                    self.found = Some(open);
+            Item::Entry(Entry::Change(text)) if !is_past => {
+                let head = decode::head(text)?;
+                let tables = head.tables.iter().map(TableName::of);
+                match head.operation {
+                    Operation::Truncate => self.open.truncated.extend(tables),
+                    _ => self.open.tables.extend(tables),
                 }
             }
-            Item::Entry(Entry::Vouch { .. }) => {
-                let drops = std::mem::take(&mut self.drops);
-                if drops.commits.contains(&self.event.0) {
-                    self.found = Some(drops);
-                }
-                self.found.iter_mut().for_each(|found| found.is_vouched = true);
+            Item::Note(Note::Skipped { table, reason }) => _ = self.open.skipped.insert(table, reason),
+            Item::Note(Note::Dropped(objects)) => self.open.drops = objects,
+            Item::Note(Note::Changed { tables, .. }) => {
+                self.found
+                    .changed
+                    .extend(tables.into_iter().map(|table| (offset, table)));
+            }
+            Item::Entry(Entry::Commit { lsn, time_us }) => self.commit(offset, lsn, time_us)?,
+            Item::Entry(Entry::Vouch { fingerprint, .. }) => {
+                self.end_window();
+                self.found.is_vouched = is_past;
+                self.found.fingerprint = fingerprint.into();
             }
             _ => {}
         }
+        Ok(self.found.is_vouched)
+    }
+
+    /// Returns the incident. It has no transactions if no commit has a selected offset.
+    pub fn finish(mut self) -> Incident {
+        // The range may have ended with the drop.
+        self.end_window();
+        let mut found = self.found;
+        if !self.drops.is_empty() {
+            found.is_mixed |= found
+                .transactions
+                .iter()
+                .any(|transaction| transaction.is_selected);
+            found.is_vouched = true;
+            found.transactions.clear();
+            for (transaction, objects) in self.drops {
+                found.transactions.push(Transaction {
+                    is_selected: true,
+                    ..transaction
+                });
+                found
+                    .tables
+                    .extend(objects.iter().map(|object| object.table.clone()));
+                found.drops.extend(objects);
+            }
+        }
+        found
+    }
+
+    fn commit(&mut self, commit: u64, lsn: u64, time_us: i64) -> Result<()> {
+        let Open {
+            begin,
+            xid,
+            tables,
+            truncated,
+            skipped,
+            drops,
+        } = std::mem::take(&mut self.open);
+        let is_selected = self.commits.contains(&commit);
+        let transaction = Transaction {
+            begin,
+            commit,
+            xid,
+            lsn,
+            time_us,
+            is_selected,
+        };
+        if !drops.is_empty() {
+            self.window.push((transaction, drops));
+            return Ok(());
+        }
+        let is_within = self.commits.first() <= Some(&commit) && Some(&commit) <= self.commits.last();
+        let is_repeated = lsn <= self.lsn;
+        self.lsn = self.lsn.max(lsn);
+        if is_repeated || !is_within {
+            return Ok(());
+        } else if self.found.transactions.len() == TRANSACTIONS_MAX {
+            return Err(DumpError::unsupported(
+                "the selection spans millions of transactions; undo shorter ranges, the newest first",
+            ));
+        }
+        if is_selected {
+            self.found
+                .tables
+                .extend(tables.iter().chain(&truncated).chain(skipped.keys()).cloned());
+        }
+        self.found.transactions.push(transaction);
+        self.found.truncated.extend(truncated);
+        self.found.skipped.extend(skipped);
         Ok(())
     }
 
-    /// Adds an item of a later stream.
-    pub fn push_later(&mut self, item: &Item<'_>) {
-        match (item, &mut self.found) {
-            (Item::Entry(Entry::Begin { .. }), _) => self.open = Default::default(),
-            (Item::Note(Note::Undone(id)), _) => self.open.1 |= *id == self.event.1,
-            (Item::Entry(Entry::Commit { time_us, .. }), Some(found)) if self.open.1 => {
-                found.undone_us = Some(*time_us);
-            }
-            _ => {}
+    fn end_window(&mut self) {
+        let window = std::mem::take(&mut self.window);
+        if window.iter().any(|(transaction, _)| transaction.is_selected) {
+            self.found.is_mixed |= !self.drops.is_empty();
+            self.drops.extend(window);
         }
-    }
-
-    /// Returns the incident; `None` if no commit has the event's offset.
-    pub fn finish(self) -> Option<Incident> {
-        // The range may have ended with the drop.
-        let drops = Some(self.drops).filter(|drops| drops.commits.contains(&self.event.0));
-        self.found.or(drops.map(|drops| Incident {
-            is_vouched: true,
-            ..drops
-        }))
     }
 }

@@ -37,7 +37,7 @@ pub enum Note {
     },
     /// The open transaction dropped these objects. It has no changes, and repeats an earlier commit of its window.
     Dropped(Vec<DroppedObject>),
-    /// The open transaction is the undo of the event with this ID.
+    /// The open transaction is an undo, and this is one of its markers.
     Undone(String),
     /// The snapshot of a copy will contain every earlier transaction.
     CopyStarted(CopyOrder),

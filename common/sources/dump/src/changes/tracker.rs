@@ -29,9 +29,9 @@ pub const RECORD_LEN: usize = 256 << 10;
 const UNSEEN_MAX: usize = 1 << 20;
 /// Every message that has this beginning is parsed. Those of other programs are skipped.
 const MARKER_START: &[u8] = b"message: transactional: 1 prefix: holdfast, ";
-/// The beginning of the message with which an undo names its event, and the maximum length of that message.
+/// The beginning of the message with which an undo records its work, and the maximum length of that message.
 const UNDO_START: &[u8] = b"message: transactional: 1 prefix: holdfast.undo, ";
-const UNDO_LEN_MAX: usize = 200;
+const UNDO_LEN_MAX: usize = 400;
 
 /// What the server reported after a marker.
 #[derive(Debug, Default, Deserialize)]

@@ -10,6 +10,7 @@ mod listing;
 
 pub use discarded::scan_history;
 pub use incident::{Found, find_incident, find_selection};
+pub use listing::add_summary;
 
 use crate::restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError, lineage_of};
 use checkpoint::{Checkpoint, Results};

@@ -419,7 +419,7 @@ pub(super) fn is_large_part(rows: u64, size: u64) -> bool {
 
 /// Whether deleting or updating `rows` of a table with `size` rows is a likely accident. An unknown size is zero.
 /// `threshold` replaces the default rules.
-pub fn is_mass_change(rows: u64, size: u64, threshold: Option<u64>) -> bool {
+fn is_mass_change(rows: u64, size: u64, threshold: Option<u64>) -> bool {
     let is_nearly_all = rows.min(size) >= FEW_ROWS && rows >= size - size / 10;
     match threshold {
         Some(threshold) => rows >= threshold.max(1),

@@ -99,7 +99,8 @@ fn accidents_are_listed_and_restored_to_the_preceding_commit() {
     }
 
     let restore = |id: &str| cluster.ctl(["restore", SOURCE, "--before", id, "--to", "unused", "--dry-run"]);
-    let advice = format!("next: holdfastctl undo {SOURCE} {} --into URL", id(2));
+    // The truncation joins the deletion if it follows within seconds.
+    let advice = format!("next: holdfastctl undo {SOURCE} tx-");
     assert_reports(cluster.ctl(["events", SOURCE]), 0, &advice);
     let _ = restore(id(2)).ok();
     let (head, offset) = id(0).rsplit_once('-').unwrap();
@@ -148,7 +149,7 @@ fn drops_are_listed_restored_and_undone_although_the_agent_was_down() {
     protected.cluster.start_agent(AGENT, None);
     let id = newest(
         &protected,
-        "drop-column public.orders.state 3000, drop-table books.all_entries null",
+        "drop-table books.all_entries null, drop-column public.orders.state 3000",
     );
     let db = &protected.db;
     for name in ["first", "second"] {
@@ -222,7 +223,7 @@ fn an_undo_keeps_later_work_is_recorded_and_refuses_what_it_cannot_know() {
         "{listed:?}"
     );
     db.sql("UPDATE orders SET state = 'lost' WHERE id = 2");
-    assert_reports(protected.undo(&id, &options), 0, "was undone at");
+    assert_reports(protected.undo(&id, &options), 0, "was already undone at");
     assert_eq!(db.sql(states), "1later 2lost 5000lost");
 }
 
@@ -259,7 +260,7 @@ fn a_repeated_undo_deletes_no_identical_later_row() {
     let id = newest(&protected, "mass-delete public.orders 3000");
     let undo = |more: &[&str]| protected.undo(&id, &[&["--yes", "--remove-from=*"], more].concat());
     let _ = undo(&[]).ok();
-    assert_reports(undo(&[]), 0, "was undone at");
+    assert_reports(undo(&[]), 0, "was already undone at");
     assert_reports(undo(&["--again"]), 0, "may be later work");
     assert_eq!(db.sql("SELECT count(*) FROM notes"), "1");
 }

@@ -1,146 +1,179 @@
-//! Counts the changes of each transaction by table, and decides which are likely accidents.
+//! Counts the changes of each transaction by table, and passes it to the scan that finds incidents.
 
+use crate::restore::millis;
+use holdfast_core::{StreamId, StreamPosition, UnixMillis};
 use holdfast_dump::{
     Result,
     changes::{
-        decode::{self, Operation},
-        note::DroppedObject,
+        Entry, Item, StoredBase,
+        decode::{self, Change, Value},
+        note::{DroppedObject, Note, TableName},
     },
 };
-use holdfast_postgres::is_mass_change;
-use holdfast_restore::{
-    events::{Damage, EventKind},
-    shown,
-};
-use std::{cmp::Reverse, collections::BTreeMap};
+use holdfast_job::{event::EventId, undo::Operation, wal::Mark};
+use holdfast_postgres::{Damage, DamageKind, LogicalScan, LogicalTable, LogicalTransaction, Lsn};
+use std::collections::BTreeMap;
 
 /// Maximum number of tables that are counted in one transaction, and whose size is tracked.
 const TABLES_MAX: usize = 100_000;
+/// Maximum number of markers of one undo. Each lists dozens of commits.
+const MARKERS_MAX: usize = 200_000;
 
-/// The changes of the current transaction.
-pub(super) struct Tally {
+/// Reads the items of one stream.
+#[derive(Default)]
+pub(crate) struct Tally {
+    /// Receives each transaction, with the offset of its commit as its mark.
+    pub scan: LogicalScan,
+    /// The markers of the undos, each with its time.
+    pub undos: Vec<(String, UnixMillis)>,
     /// The approximate number of rows of each table whose size is known, by `SCHEMA.TABLE` without quotes.
     sizes: BTreeMap<String, u64>,
-    /// By the table's name in SQL syntax.
-    counts: BTreeMap<Vec<u8>, Counts>,
-    drops: Vec<Damage>,
+    /// The tables that the foreign keys of each table reference.
+    references: BTreeMap<TableName, Vec<String>>,
+    open: LogicalTransaction,
+    /// The keys in `sizes` of the tables of the open transaction.
+    keys: BTreeMap<Vec<u8>, String>,
+    markers: Vec<String>,
+    /// The LSN of the last commit. The server may send a transaction again.
+    lsn: u64,
 }
 
-/// What a transaction did to one table.
-struct Counts {
-    /// The key in `Tally::sizes`.
-    key: String,
-    /// The approximate number of rows after these changes.
-    size: Option<u64>,
-    deleted: u64,
-    updated: u64,
-    is_truncated: bool,
+/// The mark of the commit at an offset.
+pub(crate) fn mark_at(offset: u64) -> Mark {
+    Mark {
+        lsn: Lsn(offset),
+        check: 0,
+    }
+}
+
+/// The ID of the commit with a mark.
+pub(crate) fn id_at(stream: StreamId, mark: Mark) -> EventId {
+    EventId::Transaction(StreamPosition {
+        stream,
+        offset: mark.lsn.0,
+    })
 }
 
 impl Tally {
-    pub(super) fn new(sizes: BTreeMap<String, u64>) -> Self {
+    pub fn new(base: Option<&StoredBase>, scan: LogicalScan) -> Self {
+        let layouts = base.into_iter().flat_map(|stored| &stored.layouts);
         Self {
-            sizes,
-            counts: BTreeMap::new(),
-            drops: Vec::new(),
+            scan,
+            sizes: base
+                .map(|stored| stored.base.row_estimates.clone())
+                .unwrap_or_default(),
+            references: layouts
+                .map(|(table, layout)| (table.clone(), layout.references.clone()))
+                .collect(),
+            ..Self::default()
         }
     }
 
-    /// Starts a transaction, and discards one that was not committed.
-    pub(super) fn begin(&mut self) {
-        self.counts.clear();
-        self.drops.clear();
-    }
-
-    pub(super) fn note_drops(&mut self, objects: Vec<DroppedObject>) {
-        for DroppedObject { table, column, .. } in objects {
-            let (key, table) = (table.unquoted(), table.quoted());
-            let (kind, name, count) = match column {
-                Some(column) => (
-                    EventKind::DropColumn,
-                    format!("{table}.{column}"),
-                    self.sizes.get(&key).copied(),
-                ),
-                None => (EventKind::DropTable, table.into(), self.sizes.remove(&key)),
-            };
-            let name = shown(name.as_bytes());
-            self.drops.push(Damage {
-                kind,
-                name,
-                count,
-                bytes: None,
-            });
-        }
-    }
-
-    /// Counts a change.
-    pub(super) fn count(&mut self, text: &[u8]) -> Result<()> {
-        let head = decode::head(text)?;
-        for table in &head.tables {
-            if !self.counts.contains_key(table.quoted) && self.counts.len() < TABLES_MAX {
-                let key = [table.schema.unquoted(), table.name.unquoted()].join(&b'.');
-                let key = String::from_utf8_lossy(&key).into_owned();
-                let counts = Counts {
-                    size: self.sizes.get(&key).copied(),
-                    key,
-                    deleted: 0,
-                    updated: 0,
-                    is_truncated: false,
+    pub fn push(&mut self, offset: u64, item: &Item<'_>) -> Result<()> {
+        match item {
+            Item::Entry(Entry::Begin { xid }) => {
+                self.open = LogicalTransaction {
+                    xid: *xid,
+                    ..LogicalTransaction::default()
                 };
-                self.counts.insert(table.quoted.to_vec(), counts);
+                self.keys.clear();
+                self.markers.clear();
             }
-            let Some(counts) = self.counts.get_mut(table.quoted) else {
-                continue;
-            };
-            match head.operation {
-                Operation::Insert => counts.size = counts.size.map(|size| size.saturating_add(1)),
-                Operation::Update => counts.updated += 1,
-                Operation::Delete => {
-                    counts.deleted += 1;
-                    counts.size = counts.size.map(|size| size.saturating_sub(1));
-                }
-                Operation::Truncate => (counts.is_truncated, counts.size) = (true, Some(0)),
+            Item::Entry(Entry::Change(text)) => self.count(offset, text)?,
+            Item::Entry(Entry::Commit { lsn, time_us }) => self.commit(offset, *lsn, millis(*time_us)),
+            Item::Note(Note::Undone(marker)) if self.markers.len() < MARKERS_MAX => {
+                self.markers.push(marker.clone())
+            }
+            Item::Note(Note::Skipped { table, .. }) => {
+                _ = self.table(table.quoted().as_bytes(), || table.clone())
+            }
+            Item::Note(Note::Changed { .. }) => self.scan.push_schema_change(mark_at(offset)),
+            Item::Note(Note::Dropped(objects)) => {
+                objects.iter().for_each(|object| self.add_drop(offset, object))
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn table(&mut self, quoted: &[u8], name: impl FnOnce() -> TableName) -> Option<&mut LogicalTable> {
+        if !self.keys.contains_key(quoted) && self.keys.len() < TABLES_MAX {
+            let name = name();
+            let key = name.unquoted();
+            let references = self.references.get(&name).map(Vec::as_slice).unwrap_or_default();
+            let table = LogicalTable::new(self.sizes.get(&key).copied(), references);
+            self.open.tables.insert(quoted.to_vec(), table);
+            self.keys.insert(quoted.to_vec(), key);
+        }
+        self.open.tables.get_mut(quoted)
+    }
+
+    fn add_drop(&mut self, offset: u64, DroppedObject { table, column, .. }: &DroppedObject) {
+        let key = table.unquoted();
+        let quoted = table.quoted();
+        let (kind, name, rows) = match column {
+            Some(column) => (
+                DamageKind::DropColumn,
+                format!("{quoted}.{column}"),
+                self.sizes.get(&key).copied(),
+            ),
+            None => (DamageKind::DropTable, quoted.to_owned(), self.sizes.remove(&key)),
+        };
+        self.open.drops.push(Damage {
+            kind,
+            name: name.into_bytes(),
+            rows,
+            bytes: None,
+        });
+        if let Some(counts) = self.table(quoted.as_bytes(), || table.clone()) {
+            counts.add(Operation::SchemaChange, offset, b"");
+        }
+    }
+
+    fn count(&mut self, offset: u64, text: &[u8]) -> Result<()> {
+        let head = decode::head(text)?;
+        let operation = match head.operation {
+            decode::Operation::Insert => Operation::Insert,
+            decode::Operation::Update => Operation::Update,
+            decode::Operation::Delete => Operation::Delete,
+            decode::Operation::Truncate => Operation::Truncate,
+        };
+        let row = match (operation != Operation::Insert).then(|| decode::change(text)) {
+            Some(Ok(Change::Update { new: row, .. } | Change::Delete { key: row, .. })) => row,
+            _ => Vec::new(),
+        };
+        let key: &[u8] = match row.first().map(|column| &column.value) {
+            Some(Value::Text(value)) => value,
+            _ => b"",
+        };
+        for table in &head.tables {
+            if let Some(counts) = self.table(table.quoted, || TableName::of(table)) {
+                counts.add(operation, offset, key);
             }
         }
         Ok(())
     }
 
-    /// Ends the transaction, and returns its damage, the most severe first.
-    pub(super) fn commit(&mut self, threshold: Option<u64>) -> Vec<Damage> {
-        let (mut truncations, mut deletions, mut updates) = (Vec::new(), Vec::new(), Vec::new());
-        for (name, counts) in std::mem::take(&mut self.counts) {
-            let size = self.sizes.get(&counts.key).copied();
-            let is_mass = |rows| is_mass_change(rows, size.unwrap_or(0), threshold);
-            let damage = |kind, count| Damage {
-                kind,
-                name: shown(&name),
-                count,
-                bytes: None,
-            };
-            if counts.is_truncated {
-                truncations.push(damage(EventKind::Truncate, size.filter(|rows| *rows > 0)));
-            }
-            if is_mass(counts.deleted) {
-                deletions.push(damage(EventKind::Delete, Some(counts.deleted)));
-            }
-            if is_mass(counts.updated) {
-                updates.push(damage(EventKind::Update, Some(counts.updated)));
-            }
-            if let Some(rows) = counts
-                .size
-                .filter(|_| size.is_some() || self.sizes.len() < TABLES_MAX)
+    fn commit(&mut self, offset: u64, lsn: u64, at: UnixMillis) {
+        let mut transaction = std::mem::take(&mut self.open);
+        let keys = std::mem::take(&mut self.keys);
+        // A drop repeats an earlier commit of its window.
+        if lsn <= self.lsn && transaction.drops.is_empty() {
+            return;
+        } else if transaction.drops.is_empty() {
+            self.lsn = lsn;
+        }
+        for (table, key) in transaction.tables.values().zip(keys.into_values()) {
+            if let Some(rows) = table.size
+                && (self.sizes.len() < TABLES_MAX || self.sizes.contains_key(&key))
             {
-                self.sizes.insert(counts.key, rows);
+                self.sizes.insert(key, rows);
             }
         }
-        let sorted = |mut damage: Vec<Damage>| {
-            damage.sort_by_key(|found| Reverse(found.count));
-            damage
-        };
-        [std::mem::take(&mut self.drops), truncations, deletions, updates]
-            .into_iter()
-            .flat_map(sorted)
-            .collect()
+        transaction.is_undo = !self.markers.is_empty();
+        self.undos
+            .extend(self.markers.drain(..).map(|marker| (marker, at)));
+        self.scan.push(mark_at(offset), at, transaction);
     }
 }
 
@@ -149,24 +182,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_transaction_is_not_counted_and_sizes_follow_the_changes() {
-        let mut tally = Tally::new([("public.T".to_owned(), 200)].into());
-        let mut run = |operation: &str, rows: usize, is_committed: bool| {
-            tally.begin();
-            let text = format!("table public.\"T\": {operation}: id[integer]:1");
-            (0..rows).for_each(|_| tally.count(text.as_bytes()).unwrap());
-            let damage = if is_committed {
-                tally.commit(None)
-            } else {
-                Vec::new()
-            };
-            damage.first().map(|found| (found.kind, found.count))
+    fn batches_are_one_incident_without_interrupted_or_repeated_transactions() {
+        let mut tally = Tally::default();
+        let mut offset = 0;
+        let mut run = |ids: std::ops::Range<u32>, commit: Option<u64>| {
+            let changes = Vec::from_iter(ids.map(|id| format!("table public.t: UPDATE: id[integer]:{id}")));
+            let entries = std::iter::once(Entry::Begin { xid: 1 })
+                .chain(changes.iter().map(|text| Entry::Change(text.as_bytes())))
+                .chain(commit.map(|lsn| Entry::Commit { lsn, time_us: 0 }));
+            for entry in entries {
+                offset += 1;
+                tally.push(offset, &Item::Entry(entry)).unwrap();
+            }
         };
-        assert_eq!(run("DELETE", 99, false), None);
-        assert_eq!(run("UPDATE", 99, true), None);
-        assert_eq!(run("DELETE", 100, true), Some((EventKind::Delete, Some(100))));
-        assert_eq!(run("INSERT", 1900, true), None);
-        assert_eq!(run("UPDATE", 999, true), None);
-        assert_eq!(run("TRUNCATE", 1, true), Some((EventKind::Truncate, Some(2000))));
+        run(0..1000, Some(8));
+        run(1000..1500, None);
+        run(1000..2000, Some(16));
+        run(1000..2000, Some(16));
+        run(2000..2700, Some(24));
+        tally.scan.finish();
+        let incident = tally.scan.take_summaries().pop().unwrap();
+        assert_eq!((incident.transactions, incident.damage[0].rows), (3, Some(2700)));
     }
 }

@@ -14,6 +14,7 @@ use holdfast_dump::{
     changes::{
         Base, Item,
         apply::{Applied, Applier, Selection},
+        layout::Blanks,
         note::TableName,
     },
     database::{Archive, Replica},
@@ -29,7 +30,7 @@ use holdfast_restore::{
 };
 use std::{
     cell::RefCell,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, Permissions},
     io::Write,
     os::unix::fs::PermissionsExt as _,
@@ -65,6 +66,8 @@ pub(crate) struct Replay {
     pub description: Option<(Manifest, Vec<u8>)>,
     /// For an undo: the only tables whose rows are needed, and whether it needs all definitions.
     scope: Option<(BTreeSet<TableName>, bool)>,
+    /// For an undo: the argument of [`Applier::tolerate`].
+    pub tolerated: BTreeMap<TableName, Blanks>,
     /// `None` until the changes have been applied.
     applied: RefCell<Option<Applied>>,
 }
@@ -120,6 +123,7 @@ impl Replay {
             description: description.transpose()?,
             selection,
             scope: None,
+            tolerated: BTreeMap::new(),
             applied: RefCell::default(),
         })
     }
@@ -202,6 +206,7 @@ impl Replay {
             );
             let mut applier = Applier::new(&replica.rows, &replica.keys, omitted, replica.lacks_extension)?;
             applier.select(selection);
+            applier.tolerate(&self.tolerated);
             if let Some((tables, _)) = &self.scope {
                 applier.restrict(tables);
             }

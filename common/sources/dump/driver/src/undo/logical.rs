@@ -1,36 +1,47 @@
-//! Prepares the undo of an event in a logical stream. A scratch server replays the event's tables up to the event, and
-//! then repeats it.
+//! Prepares an undo in a logical stream. A scratch server replays the incident's tables up to the incident, and then
+//! repeats its steps.
 
-use super::{Live, Undo, advice::Advice, setting::Setting, target::connect, workspace::Workspace};
-use crate::restore::{self, Dump, DumpRestorer, base_of, bin_dirs, millis, read_stream};
-use holdfast_core::{ErrorKind, Fault, StreamPosition, exact_time};
+use super::{
+    Live, Undo,
+    advice::Advice,
+    search::qualified,
+    setting::Setting,
+    stream_search::{self, Found, job},
+    target::connect,
+    workspace::Workspace,
+};
+use crate::restore::{self, Dump, DumpRestorer, bin_dirs, read_base, read_stream};
+use holdfast_core::{ErrorKind, Fault, HasKind as _, StreamPosition};
 use holdfast_dump::{
     Client, DumpError, Server,
     changes::{
-        Decoder, Item, StoredBase,
-        incident::{Incident, IncidentSearch},
+        Entry, Item,
+        apply::{Applier, Steps, Turn},
+        incident::{Incident, Transaction},
         note::TableName,
     },
     undo::{Capture, Options},
 };
 use holdfast_job::{
     event::EventId,
-    undo::{Extent, Order, Report},
+    undo::{Order, Report},
 };
 use holdfast_postgres::Lsn;
 use holdfast_restore::{
-    BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, StreamReader,
-    events::Undos,
+    BlobOpener, RestoreError, Result, StreamReader,
     read::verify::CancelOnDrop,
     replay::{ReplayOptions, StreamReplay},
     restorer::RestoreJob,
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
     path::PathBuf,
     sync::{Arc, atomic::AtomicBool},
 };
 
+const DROP_NOTE: &str = "the result is unverified, because drops are inferred from two checks of the schema; it covers all \
+    tables and columns that were dropped between those, but no other change of their transactions";
 const REDEFINED: &str = "its definition changed around that time, so its earlier rows cannot be determined";
 
 /// A connection to the live database of an event.
@@ -62,63 +73,41 @@ impl Target {
 
 /// The inputs of the blocking part.
 struct Task {
-    order: Order,
-    event: StreamPosition,
-    base: StoredBase,
+    found: Found,
+    options: Options,
     streams: StreamReader,
     server: Server,
     temporary_dir: PathBuf,
     cancel: Arc<AtomicBool>,
 }
 
-/// Returns the report so far and, unless the event was undone before, its changes and the markers of their undo.
+/// Whether the order selects transactions of a logical stream. A range of times does so if the source has dumps.
+pub(super) async fn applies(setting: &Setting<'_>, order: &Order) -> Result<bool, Fault> {
+    let first = order.ids().next();
+    if let Some(id) = first {
+        return Ok(matches!(id, EventId::Transaction(_)));
+    }
+    let Some(snapshot) = setting.backups.next(&mut 0).await? else {
+        return Ok(false);
+    };
+    Ok(read_base(&snapshot).await?.is_some())
+}
+
+/// Returns the report so far and, unless everything was undone before, the changes and the markers of their undo.
 pub(super) async fn prepare(
     setting: &Setting<'_>,
     order: &Order,
-    event: StreamPosition,
 ) -> Result<(Report, Option<(Undo, Advice, Vec<String>)>), Fault> {
-    let (id, streams) = (EventId::Transaction(event), setting.journal.streams());
-    let mut index = 0;
-    let (snapshot, base, incident, database) = loop {
-        let Some(snapshot) = setting.backups.next(&mut index).await? else {
-            let message = format!(
-                "the backups of {} do not contain event {id}, or no dump precedes it",
-                setting.source
-            );
-            return Err(Fault::new(ErrorKind::NotFound, message)
-                .with_hint(format!("holdfastctl events {}", setting.source)));
-        };
-        let (owned, streams, cancel) = (snapshot.clone(), streams.clone(), Arc::clone(&setting.cancel));
-        let found = snapshot
-            .reader()
-            .blocking(move |opener| find(&mut job(owned, opener, PathBuf::new(), cancel), &streams, event));
-        if let Some((base, incident, database)) = found.await? {
-            break (snapshot, base, incident, database);
-        }
-    };
-
-    let ids = incident
-        .commits
-        .iter()
-        .map(|&offset| EventId::Transaction(StreamPosition { offset, ..event }));
-    let (ids, time, mut report) = (
-        Vec::from_iter(ids),
-        exact_time(millis(incident.time_us)),
-        Report::default(),
-    );
-    if let Some(time_us) = incident
-        .undone_us
-        .filter(|_| !order.again && order.retry.is_none())
-    {
-        let note = format!(
-            "the event was undone at {}; --again repeats that",
-            exact_time(millis(time_us))
-        );
-        report.outcome.notes.push(note);
+    let (found, rest) = stream_search::find(setting, order).await?;
+    let mut report = found.report(setting, order, &rest);
+    if rest.is_undone {
+        (report.selected, report.base) = (None, None);
         return Ok((report, None));
     }
-    let advice = Advice::new(setting.source, id, &setting.into, &database);
-    if !incident.is_vouched {
+    let id = found.id_of(found.selected.edges.0.0);
+    let database = &found.database;
+    let advice = Advice::new(setting.source, id, &setting.into, database);
+    if !found.incident.is_vouched {
         let fault = Fault::new(
             ErrorKind::Unavailable,
             "the stream is not verified up to the event",
@@ -128,125 +117,58 @@ pub(super) async fn prepare(
             advice.copy_database()
         )));
     }
-    report.base = Some(snapshot.root().clear.snapshot);
-    report.selected = Some(Extent {
-        transactions: 1,
-        first: id,
-        began_at: time.clone(),
-        last: id,
-        ended_at: time,
-    });
     let mut server = setting.server.clone();
     if let Some(name) = server
         .database
         .replace(database.clone())
-        .filter(|name| *name != database)
+        .filter(|name| name != database)
     {
         let message = format!("the event is in database {database:?}, but --into selects database {name:?}");
         return Err(advice.about_target(Fault::new(ErrorKind::Conflict, message)));
     }
+    let markers = rest.markers(order, found.markers());
+    let reader = found.snapshot.reader().clone();
     let task = Task {
-        order: order.clone(),
-        event,
-        base,
-        streams,
+        options: Options {
+            event: id.to_string(),
+            skip_tables: rest.skip_tables,
+            changes_schema: true,
+            steps: 1,
+            is_repeat: found.selected.incident.undone_at.is_some(),
+            retry: order.retry.as_ref().map(PathBuf::from),
+        },
+        found,
+        streams: setting.journal.streams(),
         server,
         temporary_dir: setting.temporary_dir.clone(),
         cancel: Arc::clone(&setting.cancel),
     };
     let guard = CancelOnDrop(Some(Arc::clone(&setting.cancel)));
-    let reader = snapshot.reader().clone();
-    let undo = reader
-        .blocking(move |opener| task.capture(snapshot, opener, &incident))
-        .await;
+    let undo = reader.blocking(move |opener| task.capture(opener)).await;
     guard.disarm();
-    let markers = match order.retry {
-        Some(_) => vec![Undos::RETRY.into()],
-        None => ids.iter().map(EventId::to_string).collect(),
-    };
     let undo = undo.map_err(|error| advice.add_to(Fault::from(error)))?;
     Ok((report, Some((undo, advice, markers))))
 }
 
-fn job(snapshot: Snapshot, opener: &mut BlobOpener, dir: PathBuf, cancel: Arc<AtomicBool>) -> RestoreJob<'_> {
-    let options = RestoreOptions {
-        cancel,
-        ..RestoreOptions::default()
-    };
-    RestoreJob {
-        snapshot,
-        opener,
-        dir,
-        options,
-    }
-}
-
-/// The base, the incident and the name of the database, if the job's snapshot precedes the event.
-fn find(
-    job: &mut RestoreJob<'_>,
-    streams: &StreamReader,
-    event: StreamPosition,
-) -> Result<Option<(StoredBase, Incident, String)>> {
-    let Some(stored) = base_of(&job.snapshot, job.opener)?.flatten() else {
-        return Ok(None);
-    };
-    let start = stored.base.position;
-    if start.stream != event.stream || start > event || streams.span_at(start).is_none() {
-        return Ok(None);
-    }
-    let mut search = IncidentSearch::new(event.offset, EventId::Transaction(event).to_string());
-    read_stream(job, streams, start, |offset, item| {
-        search.push(offset, item).map(|()| false)
-    })?;
-    for start in later_streams(streams, event) {
-        read_stream(job, streams, start, |_, item| {
-            search.push_later(&item);
-            Ok(false)
-        })?;
-    }
-    let incident = search.finish().filter(|incident| incident.lsn > stored.base.lsn);
-    let database = Dump::read(job)?.manifest.databases.pop();
-    Ok(incident
-        .zip(database)
-        .map(|(incident, database)| (stored, incident, database.name)))
-}
-
-/// The beginnings of the streams that follow the one of the event.
-fn later_streams(streams: &StreamReader, event: StreamPosition) -> Vec<StreamPosition> {
-    let spans = streams.spans().iter();
-    let later = spans.filter(|span| span.stream > event.stream && span.start == 0);
-    Vec::from_iter(later.map(|span| StreamPosition {
-        stream: span.stream,
-        offset: 0,
-    }))
-}
-
-/// Whether the streams have the record of an undo of the event, by which a repetition recognises it.
-pub(super) async fn has_undo_record(streams: &StreamReader, event: StreamPosition) -> Result<bool> {
-    let mut search = IncidentSearch::new(event.offset, EventId::Transaction(event).to_string());
-    for start in [vec![event], later_streams(streams, event)].concat() {
-        let (mut records, mut decoder) = (streams.read(start), Decoder::new());
-        while let Some(batch) = records.next().await? {
-            for record in batch.records() {
-                decoder.feed_items(record.offset, record.bytes, |offset, item| {
-                    if start == event {
-                        return search.push(offset, item);
-                    }
-                    search.push_later(&item);
-                    Ok(())
-                })?;
-            }
-        }
-    }
-    Ok(search
-        .finish()
-        .is_some_and(|incident| incident.undone_us.is_some()))
-}
-
 impl Task {
-    fn capture(self, snapshot: Snapshot, opener: &mut BlobOpener, incident: &Incident) -> Result<Undo> {
+    fn capture(self, opener: &mut BlobOpener) -> Result<Undo> {
+        let Found {
+            snapshot,
+            base,
+            incident,
+            ..
+        } = &self.found;
+        let Some((first, last)) = incident.transactions.first().zip(incident.transactions.last()) else {
+            return Err(RestoreError::Invalid("the incident has no transactions"));
+        };
+        let has_drops = !incident.drops.is_empty();
         let dir = Workspace::create(&self.temporary_dir)?;
-        let job = &mut job(snapshot, opener, dir.path().into(), Arc::clone(&self.cancel));
+        let job = &mut job(
+            snapshot.clone(),
+            opener,
+            dir.path().into(),
+            Arc::clone(&self.cancel),
+        );
         let restorer = DumpRestorer {
             is_section: false,
             options: restore::Options::default(),
@@ -254,10 +176,9 @@ impl Task {
             into: None,
             bin_dirs: bin_dirs(),
         };
-        let at = |offset| StreamPosition { offset, ..self.event };
-        let end = incident.commits.last().copied().unwrap_or_default();
+        let stop = if has_drops { last } else { first };
         let options = ReplayOptions {
-            before: Some(at(end)),
+            before: Some(self.position(stop.commit)),
             accept_loss: true,
             ..ReplayOptions::default()
         };
@@ -266,94 +187,169 @@ impl Task {
         let replay = dump
             .replay
             .take()
-            .filter(|replay| replay.selection().stop.time_us + 1 >= incident.time_us);
+            .filter(|replay| replay.selection().stop.time_us + 1 >= stop.time_us);
         let (Some(mut replay), Some(source)) = (replay, dump.manifest.databases.first()) else {
             return Err(DumpError::unsupported("the state before the event is not recoverable").into());
         };
         let target = Target {
             client: connect(&self.server, Arc::clone(&self.cancel))?.for_version(dump.manifest.major)?,
-            system_id: self.base.system_id,
-            lsn: Lsn(incident.lsn),
+            system_id: base.system_id,
+            lsn: Lsn(last.lsn),
         };
         target.verify()?;
 
-        let mut capture = Capture::new(
-            &dir.spool(),
-            Options {
-                event: EventId::Transaction(self.event).to_string(),
-                skip_tables: self.order.skip_tables.clone(),
-                changes_schema: true,
-                steps: 1,
-                is_repeat: incident.undone_us.is_some(),
-                retry: self.order.retry.as_ref().map(PathBuf::from),
-            },
-        )?;
-        let (has_drops, mut notes) = (!incident.drops.is_empty(), Vec::new());
+        let definitions = incident.definitions(base, replay.selection().definitions_offset());
         replay.restrict(incident.tables.clone(), has_drops);
-        let selection = replay.selection();
-        let stale = selection
-            .sources()
-            .stale
-            .iter()
-            .filter(|(table, _)| incident.tables.contains(table));
+        replay.tolerated.clone_from(&definitions.tolerated);
+        let stale = replay.selection().sources().stale.iter();
         let skipped = stale
             .map(|(table, stale)| (table, &stale.reason))
             .chain(&incident.skipped);
-        let mut inexact = BTreeMap::from_iter(skipped.map(|(table, reason)| {
-            (
-                table.clone(),
-                format!(
-                    "some of its changes are not stored, because {}",
-                    reason.describe(table)
-                ),
-            )
-        }));
-        let changes = replay.run_with_applier(job, source, |job, replica, mut applier| {
-            capture.before_replayed(&replica, incident)?;
-            if has_drops {
-                notes.extend(describe_drops(&applier.halted()));
-            } else {
-                read_stream(job, &self.streams, at(incident.begin), |offset, item| {
-                    if let Item::Entry(entry) = item {
-                        applier.read_further(offset, entry)?;
-                    }
-                    Ok(offset >= end)
-                })?;
-                // The stream shows a rewrite as insertions, which an undo would delete.
-                let redefined = incident
-                    .tables
-                    .iter()
-                    .filter(|table| selection.doubts(table))
-                    .cloned();
-                inexact.extend(
-                    redefined
-                        .chain(applier.halted())
-                        .map(|table| (table, REDEFINED.into())),
-                );
-            }
-            Ok(capture.finish_replayed(&replica, incident, &inexact, &target.client)?)
+        let mut inexact = BTreeMap::new();
+        for (table, reason) in skipped.filter(|(table, _)| incident.tables.contains(table)) {
+            let reason = format!(
+                "some of its changes are not stored, because {}",
+                reason.describe(table)
+            );
+            inexact.insert(table.clone(), reason);
+        }
+        // The stream shows a rewrite as insertions, which an undo would delete. A drop is itself a redefinition.
+        let redefined = definitions.redefined.iter().filter(|_| !has_drops);
+        inexact.extend(redefined.map(|table| (table.clone(), REDEFINED.to_owned())));
+        let skip_tables = Vec::from_iter(self.options.skip_tables.iter().map(|name| qualified(name)));
+        let mut tables = incident.tables.clone();
+        tables.retain(|table| {
+            !inexact.contains_key(table) && !skip_tables.iter().any(|name| name == table.quoted())
         });
-        let changes = changes.map_err(|error| match error {
-            RestoreError::Interrupted => DumpError::cancelled().into(),
-            error => error,
+
+        let mut capture = Capture::new(&dir.spool(), self.options.clone())?;
+        let changes = replay.run_with_applier(job, source, |job, replica, mut applier| {
+            applier.restrict(&tables);
+            let whole = first.begin..last.commit;
+            let steps = self.plan(job, &applier, &tables, whole.clone())?;
+            let ranges = steps.divide(whole);
+            for (index, range) in ranges.iter().enumerate() {
+                self.repeat(job, &mut applier, &steps, range, Turn::Before)?;
+                capture.before_replayed(&replica, incident, ranges.len())?;
+                self.repeat(job, &mut applier, &steps, range, Turn::Own)?;
+                inexact.extend(
+                    applier
+                        .halted()
+                        .into_iter()
+                        .map(|table| (table, REDEFINED.to_owned())),
+                );
+                capture.after_replayed(&replica, incident, &inexact, &target.client)?;
+                if index + 1 < ranges.len() {
+                    self.repeat(job, &mut applier, &steps, range, Turn::After)?;
+                }
+            }
+            Ok(capture.finish_replayed(&replica, incident, &definitions, &target.client)?)
+        });
+        let changes = changes.map_err(|error| match (error, definitions.tolerated.keys().next()) {
+            (RestoreError::Interrupted, _) => DumpError::cancelled().into(),
+            (error, Some(table)) if error.kind() == ErrorKind::Corrupt => {
+                DumpError::unsupported(format!("{}: {REDEFINED} ({error})", table.quoted())).into()
+            }
+            (error, _) => error,
         })?;
         Ok(Undo {
             changes,
             target: Live::Logical(Box::new(target)),
-            notes,
+            notes: Vec::from_iter(has_drops.then(|| DROP_NOTE.to_owned())),
             _dir: dir,
         })
     }
+
+    /// Divides the incident where its changes to `tables` alternate with those of other transactions.
+    fn plan(
+        &self,
+        job: &mut RestoreJob<'_>,
+        applier: &Applier,
+        tables: &BTreeSet<TableName>,
+        whole: Range<u64>,
+    ) -> Result<Steps> {
+        let incident = &self.found.incident;
+        let mut steps = Steps::default();
+        if is_interleaved(incident) {
+            self.read_changes(job, &whole, |offset, text, transaction| {
+                steps.add(
+                    offset,
+                    applier.rows_of(text, tables, incident)?,
+                    transaction.is_selected,
+                )
+            })?;
+        }
+        Ok(steps)
+    }
+
+    /// Applies the changes of a step that have this turn, in one transaction.
+    fn repeat(
+        &self,
+        job: &mut RestoreJob<'_>,
+        applier: &mut Applier,
+        steps: &Steps,
+        range: &Range<u64>,
+        turn: Turn,
+    ) -> Result<()> {
+        let incident = &self.found.incident;
+        let has_changes = incident.drops.is_empty() && (turn == Turn::Own || is_interleaved(incident));
+        let Some(&Transaction {
+            begin,
+            commit,
+            xid,
+            lsn,
+            time_us,
+            ..
+        }) = incident.transactions.first().filter(|_| has_changes)
+        else {
+            return Ok(());
+        };
+        applier.read_further(begin, Entry::Begin { xid })?;
+        self.read_changes(job, range, |offset, text, transaction| {
+            if steps.turn(offset, transaction.is_selected) == turn {
+                applier.apply(text)?;
+            }
+            Ok(())
+        })?;
+        Ok(applier.read_further(commit, Entry::Commit { lsn, time_us })?)
+    }
+
+    /// Passes the committed changes in a range to `visit`, each with its offset and its transaction.
+    fn read_changes(
+        &self,
+        job: &mut RestoreJob<'_>,
+        range: &Range<u64>,
+        mut visit: impl FnMut(u64, &[u8], &Transaction) -> holdfast_dump::Result<()>,
+    ) -> Result<()> {
+        let mut is_complete = false;
+        read_stream(job, &self.streams, self.position(range.start), |offset, item| {
+            is_complete = offset >= range.end;
+            if let Item::Entry(Entry::Change(text)) = item
+                && !is_complete
+                && let Some(transaction) = self.found.incident.transaction_at(offset)
+            {
+                visit(offset, text, transaction)?;
+            }
+            Ok(is_complete)
+        })?;
+        if !is_complete {
+            return Err(DumpError::unavailable("the stream ended within the incident").into());
+        }
+        Ok(())
+    }
+
+    fn position(&self, offset: u64) -> StreamPosition {
+        StreamPosition {
+            offset,
+            ..self.found.base.base.position
+        }
+    }
 }
 
-fn describe_drops(halted: &[TableName]) -> impl Iterator<Item = String> {
-    let note = "the result is unverified, because drops are inferred from two checks of the schema; it covers all tables and \
-                columns that were dropped between those, but no other change of their transactions";
-    let halted = halted.iter().map(|table| {
-        format!(
-            "{} was also altered between those checks, and comes back as it was before that",
-            table.quoted()
-        )
-    });
-    std::iter::once(note.to_owned()).chain(halted)
+/// Whether other transactions committed between those of the incident.
+fn is_interleaved(incident: &Incident) -> bool {
+    incident
+        .transactions
+        .iter()
+        .any(|transaction| !transaction.is_selected)
 }

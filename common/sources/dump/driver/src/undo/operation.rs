@@ -12,10 +12,7 @@ use holdfast_driver_postgres::restore::{
     NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };
 use holdfast_dump::undo::{Choices, Options, Run};
-use holdfast_job::{
-    event::EventId,
-    undo::{Order, Report},
-};
+use holdfast_job::undo::{Order, Report};
 use holdfast_restore::{RestoreError, undo::Phase};
 use std::{
     path::{Path, PathBuf},
@@ -40,8 +37,8 @@ impl Prepared {
     /// # Errors
     /// If the selection is invalid or cannot be undone exactly. The hint then gives an alternative.
     pub async fn new(setting: &Setting<'_>, order: Order) -> Result<Self, Fault> {
-        if let [EventId::Transaction(event)] = order.events[..] {
-            let (report, work) = logical::prepare(setting, &order, event).await?;
+        if logical::applies(setting, &order).await? {
+            let (report, work) = logical::prepare(setting, &order).await?;
             let work =
                 work.map(|(undo, advice, markers)| (Arc::new(undo), advice, choices_of(&order, markers)));
             return Ok(Self { order, report, work });

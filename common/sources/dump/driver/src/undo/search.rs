@@ -1,5 +1,6 @@
 //! Resolves the selection of an order to transactions, and describes its edges.
 
+use crate::events::tally::mark_at;
 use holdfast_core::{ErrorKind, Fault, SourceRef, exact_time};
 use holdfast_driver_postgres::{
     events::{Found, find_selection, locate_in_wal},
@@ -10,7 +11,7 @@ use holdfast_job::{
     undo::{Bound, Extent, Omitted, Order, Report},
     wal::Mark,
 };
-use holdfast_postgres::{Edge, LeftOut, Selection, Stamp, TimelineId, Unresolved};
+use holdfast_postgres::{Edge, LeftOut, Selected, Selection, Stamp, TimelineId, Unresolved};
 use holdfast_restore::{
     Journal, Snapshot,
     events::Undos,
@@ -38,11 +39,12 @@ pub(super) struct Search {
 fn mark_of(id: &EventId) -> Option<Mark> {
     match id {
         EventId::Postgres(_, mark) => Some(*mark),
+        EventId::Transaction(position) => Some(mark_at(position.offset)),
         _ => None,
     }
 }
 
-fn selection_of(order: &Order) -> Selection {
+pub(super) fn selection_of(order: &Order) -> Selection {
     let marks = |ids: &[EventId]| Vec::from_iter(ids.iter().filter_map(mark_of));
     let edge = |bound: Option<Bound>| match bound? {
         Bound::Event(id) => mark_of(&id).map(Edge::Commit),
@@ -79,86 +81,140 @@ pub(super) async fn find(
     );
     let scan = |selection| scan(source, backups, journal, &order, timeline, selection);
     let (mut snapshot, mut found) = scan(selection_of(&order)).await?;
-    if let Some(table) = order.tables.iter().find(|table| !found.selected.has_table(table)) {
-        return Err(Fault::new(
-            ErrorKind::NotFound,
-            format!("no selected transaction changed a table named {table:?}"),
-        )
-        .with_hint(format!(
-            "omit it, or spell it as this command does: holdfastctl events {source} --transactions"
-        )));
-    }
-    let (mut notes, mut is_undone, mut skip_tables) = (Vec::new(), false, order.skip_tables.clone());
-    let qualified = |name: &String| {
-        if name.contains('.') {
-            name.clone()
-        } else {
-            format!("public.{name}")
-        }
+    let earlier = Earlier {
+        count: found.undo_count,
+        skipped: &found.skipped_before,
+        has_remaining: found.remaining.is_some(),
     };
-    let mut skipped = Vec::from_iter(order.skip_tables.iter().map(qualified));
-    if let Some(at) = found
-        .selected
-        .incident
-        .undone_at
-        .filter(|_| !order.again && order.retry.is_none())
-    {
+    let rest = Rest::of(source, &order, &mut found.selected, &earlier)?;
+    if let Some(remaining) = found.remaining.take().filter(|_| rest.needs_scan) {
+        (snapshot, found) = scan(remaining).await?;
+    }
+    found.markers = rest.markers(&order, std::mem::take(&mut found.markers));
+    phase.finish();
+    Ok(Search {
+        found,
+        snapshot,
+        is_undone: rest.is_undone,
+        skip_tables: rest.skip_tables,
+        notes: rest.notes,
+    })
+}
+
+/// The undos that have covered some of the selected transactions.
+pub(super) struct Earlier<'e> {
+    /// Their number, without those that did not list their transactions.
+    pub count: usize,
+    /// The tables that they skipped.
+    pub skipped: &'e [String],
+    /// Whether they have left some of the transactions.
+    pub has_remaining: bool,
+}
+
+/// What an order has yet to undo.
+#[derive(Default)]
+pub(super) struct Rest {
+    /// Whether earlier undos have covered the whole selection.
+    pub is_undone: bool,
+    /// Whether only the remaining transactions are to be selected.
+    pub needs_scan: bool,
+    /// The tables of the order, and those that are already undone.
+    pub skip_tables: Vec<String>,
+    pub notes: Vec<String>,
+    /// The tables that are still not undone afterwards.
+    skipped: Vec<String>,
+}
+
+impl Rest {
+    pub fn of(
+        source: &SourceRef,
+        order: &Order,
+        selected: &mut Selected,
+        earlier: &Earlier<'_>,
+    ) -> Result<Self, Fault> {
+        if let Some(table) = order.tables.iter().find(|table| !selected.has_table(table)) {
+            return Err(Fault::new(
+                ErrorKind::NotFound,
+                format!("no selected transaction changed a table named {table:?}"),
+            )
+            .with_hint(format!(
+                "omit it, or spell it as this command does: holdfastctl events {source} --transactions"
+            )));
+        }
+        let mut rest = Self {
+            skip_tables: order.skip_tables.clone(),
+            skipped: order.skip_tables.iter().map(|name| qualified(name)).collect(),
+            ..Self::default()
+        };
+        let Some(at) = selected
+            .incident
+            .undone_at
+            .filter(|_| !order.again && order.retry.is_none())
+        else {
+            return Ok(rest);
+        };
         let pending = Vec::from_iter(
-            found
-                .skipped_before
+            earlier
+                .skipped
                 .iter()
-                .filter(|table| !skipped.contains(table))
+                .filter(|table| !rest.skipped.contains(table))
                 .cloned(),
         );
         let mut note = format!("was already undone at {}", exact_time(at));
         if !pending.is_empty() {
             note += &format!(" without {}", pending.join(", "));
-            if found.remaining.is_some()
-                || found.undo_count > 1
-                || !pending.iter().all(|table| found.selected.has_table(table))
+            if earlier.has_remaining
+                || earlier.count > 1
+                || !pending.iter().all(|table| selected.has_table(table))
             {
                 return Err(Fault::new(ErrorKind::Conflict, format!("a part of the selection {note}")).with_hint(
                     "add the same --skip-table or, to undo what was skipped, repeat that selection with --again and skip the other tables"));
             }
-        } else if found.undo_count == 0 {
+        } else if earlier.count == 0 {
             note += ", by a version that may have selected fewer transactions (--again --dry-run shows what remains)";
         }
-        notes.push(format!(
+        rest.notes.push(format!(
             "{} {note}; if that skipped conflicts, --retry with their file undoes those that are resolved",
-            if found.remaining.is_some() {
+            if earlier.has_remaining {
                 "a part of the selection"
             } else {
                 "the incident"
             }
         ));
-        if let Some(remaining) = found.remaining.take() {
-            (snapshot, found) = scan(remaining).await?;
+        if earlier.has_remaining {
+            rest.needs_scan = true;
         } else if pending.is_empty() {
-            is_undone = true;
+            rest.is_undone = true;
         } else {
             // Only the tables that were skipped remain.
-            let names = found.selected.tables.iter().map(|name| shown(name));
+            let names = selected.tables.iter().map(|name| shown(name));
             let names =
                 names.map(|name| split_database(&name).map_or(name.clone(), |(_, table)| table.to_owned()));
-            skip_tables.extend(names.filter(|name| !pending.contains(name)));
-            skipped.retain(|table| found.skipped_before.contains(table));
-            found.selected.incident.undone_at = None;
+            rest.skip_tables
+                .extend(names.filter(|name| !pending.contains(name)));
+            rest.skipped.retain(|table| earlier.skipped.contains(table));
+            selected.incident.undone_at = None;
         }
+        Ok(rest)
     }
-    found
-        .markers
-        .splice(..0, skipped.iter().map(|table| Undos::marker_of_skipped(table)));
-    if order.retry.is_some() {
-        found.markers = vec![Undos::RETRY.into()];
+
+    /// Completes the markers of the selected transactions.
+    pub fn markers(&self, order: &Order, of_transactions: Vec<String>) -> Vec<String> {
+        if order.retry.is_some() {
+            return vec![Undos::RETRY.into()];
+        }
+        let skipped = self.skipped.iter().map(|table| Undos::marker_of_skipped(table));
+        skipped.chain(of_transactions).collect()
     }
-    phase.finish();
-    Ok(Search {
-        found,
-        snapshot,
-        is_undone,
-        skip_tables,
-        notes,
-    })
+}
+
+/// The name of a table with its schema.
+pub(super) fn qualified(name: &str) -> String {
+    if name.contains('.') {
+        name.into()
+    } else {
+        format!("public.{name}")
+    }
 }
 
 /// Checks that the WAL has every named transaction. Returns the timeline to follow, or `None` for the current one.
@@ -273,7 +329,29 @@ async fn scan(
 
 impl Search {
     pub fn report(&self, source: &SourceRef, order: &Order, into: &str) -> Report {
-        let (selected, mut report) = (&self.found.selected, Report::default());
+        let description = Description {
+            selected: &self.found.selected,
+            id_of: &|mark| self.found.id_of(mark),
+            snapshot: &self.snapshot,
+            is_undone: self.is_undone,
+            notes: &self.notes,
+        };
+        description.report(source, order, into)
+    }
+}
+
+/// The inputs of the part of a report that describes the selection.
+pub(super) struct Description<'d> {
+    pub selected: &'d Selected,
+    pub id_of: &'d dyn Fn(Mark) -> EventId,
+    pub snapshot: &'d Snapshot,
+    pub is_undone: bool,
+    pub notes: &'d [String],
+}
+
+impl Description<'_> {
+    pub fn report(&self, source: &SourceRef, order: &Order, into: &str) -> Report {
+        let (selected, mut report) = (self.selected, Report::default());
         report.selected = Some(self.extent(selected.edges, selected.incident.transactions));
         report.left_out = selected
             .left_out
@@ -281,9 +359,9 @@ impl Search {
             .take(LEFT_OUT_MAX)
             .filter_map(|others| self.omitted(others, source, order, into))
             .collect();
-        report.end = Some(self.found.id_of(selected.edges.1.0));
+        report.end = Some((self.id_of)(selected.edges.1.0));
         report.base = Some(self.snapshot.root().clear.snapshot);
-        report.outcome.notes.clone_from(&self.notes);
+        report.outcome.notes = self.notes.to_vec();
         let unlisted: usize = selected
             .left_out
             .iter()
@@ -309,9 +387,9 @@ impl Search {
     fn extent(&self, (first, last): (Stamp, Stamp), transactions: u64) -> Extent {
         Extent {
             transactions,
-            first: self.found.id_of(first.0),
+            first: (self.id_of)(first.0),
             began_at: exact_time(first.1),
-            last: self.found.id_of(last.0),
+            last: (self.id_of)(last.0),
             ended_at: exact_time(last.1),
         }
     }
@@ -332,7 +410,7 @@ impl Search {
         if is_listed {
             wider
                 .include
-                .extend(all.iter().map(|(mark, _)| self.found.id_of(*mark)));
+                .extend(all.iter().map(|(mark, _)| (self.id_of)(*mark)));
         } else {
             (wider.from, wider.through) = (Some(Bound::Event(extent.first)), Some(Bound::Event(extent.last)));
             (wider.tables, wider.operations) = (vec![table.clone()], vec![others.operation]);

@@ -100,10 +100,20 @@ impl Rules {
 
     /// Applies no further change to a table, if the current one is unverified. Returns whether it is.
     pub fn halt_if_unverified(&mut self, key: &[u8]) -> bool {
-        if self.is_unverified() && !self.halted.contains_key(key) {
-            self.halted.insert(key.to_vec(), TableName::from_key(key));
+        if self.is_unverified() {
+            self.halt(key);
         }
         self.is_unverified()
+    }
+
+    pub fn halt(&mut self, key: &[u8]) {
+        if !self.halted.contains_key(key) {
+            self.halted.insert(key.to_vec(), TableName::from_key(key));
+        }
+    }
+
+    pub fn remove_limit(&mut self, table: &TableName) {
+        self.of(table).limit = None;
     }
 
     pub fn halted(&self) -> Vec<TableName> {

@@ -96,9 +96,11 @@ impl Selection {
             .map(|unverified| unverified.after.time_us)
     }
 
-    /// Whether the definition of a table changed around the stop of an unverified replay.
-    pub fn doubts(&self, table: &TableName) -> bool {
-        (self.unverified.as_ref()).is_some_and(|unverified| unverified.limits.contains_key(table))
+    /// The offset up to which the definitions include the changes of the schema.
+    pub fn definitions_offset(&self) -> u64 {
+        self.unverified
+            .as_ref()
+            .map_or(self.stop.offset, |unverified| unverified.after.offset)
     }
 
     /// For an unverified replay, the offset from which [`Self::place_limits`] needs the stream; `None` if it does not.

@@ -1,17 +1,23 @@
 //! Collects the changes of an incident in a logical stream.
 //!
 //! The rows are in one database of a scratch server, and the definitions in another with the same OIDs. Neither the OIDs
-//! nor the transaction IDs are those of the target, which is therefore matched by names.
+//! nor the column numbers are those of the target, so they are replaced with the ones that the stream has recorded.
 
 use super::Capture;
 use crate::{
     Client, Result,
-    changes::{incident::Incident, note::TableName},
+    changes::{
+        incident::{Definitions, Incident},
+        layout::Layout,
+        note::TableName,
+        schema::Schema,
+    },
     database::Replica,
     sql::literal,
     undo::{
         Blocks, Changes,
         catalog::{Catalog, refusal},
+        live::Subject,
     },
 };
 use serde_json::json;
@@ -19,6 +25,8 @@ use std::collections::BTreeMap;
 
 /// The first OID that is not the same on every server.
 const FIRST_NORMAL_OID: u32 = 16384;
+const UNIDENTIFIED: &str =
+    "the backup does not record the identities of its columns, and the schema has changed since";
 /// Prints the statements that give the sequences of another database the same values.
 const SEQUENCES: &str = "SELECT format('SELECT format(''SELECT setval(%s, %%s, %%L);'', last_value, is_called) FROM %s', \
     oid, oid::regclass) FROM pg_class WHERE relkind = 'S' \\gexec";
@@ -28,11 +36,12 @@ const OIDS: &str = "SELECT coalesce(json_object_agg(encode(convert_to(nspname, p
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'p')";
 
 impl Capture {
-    /// Reads the only step of an incident, whose earlier state is in `replica`.
+    /// Reads the state before one of the incident's `steps`, which is in `replica`.
     ///
     /// # Errors
     /// `Unsupported` if a change cannot be undone exactly, or if the scratch server fails.
-    pub fn before_replayed(&mut self, replica: &Replica, incident: &Incident) -> Result<()> {
+    pub fn before_replayed(&mut self, replica: &Replica, incident: &Incident, steps: usize) -> Result<()> {
+        self.options.steps = steps;
         (self.replica, self.has_fixed_schema) = (Some(replica.rows.clone()), incident.drops.is_empty());
         self.options.changes_schema = true;
         replica.keys.execute(&replica.rows.execute(SEQUENCES)?)?;
@@ -59,15 +68,15 @@ impl Capture {
         self.before(&replica.keys, &Blocks::new(), &files)
     }
 
-    /// Repeats the drops of the incident, if it has any, and compares the result with the earlier state. Its other
-    /// changes must have been applied. `inexact` has the tables whose earlier rows are unknown, with the reasons.
-    pub fn finish_replayed(
-        mut self,
+    /// Repeats the drops of the incident, if it has any, and compares the result with the earlier state. The other
+    /// changes of the step must have been applied. `inexact` has the tables whose earlier rows are unknown, with the reasons.
+    pub fn after_replayed(
+        &mut self,
         replica: &Replica,
         incident: &Incident,
         inexact: &BTreeMap<TableName, String>,
         target: &Client,
-    ) -> Result<Changes> {
+    ) -> Result<()> {
         let oids = oids(replica)?;
         let oid_of = |name: &TableName| oids.get(&hex::encode(name.key())).copied();
         for (name, reason) in inexact {
@@ -83,12 +92,42 @@ impl Capture {
                 .map(|object| json!({"rel": oid_of(&object.table), "name": object.column, "with_schema": object.with_schema}));
             repeat_drops(&replica.keys, &json!(Vec::from_iter(drops)), target)?;
         }
-        self.after(&replica.keys, &Blocks::new())?;
+        self.after(&replica.keys, &Blocks::new())
+    }
+
+    /// Combines the steps, and gives the tables and columns the identities that they have on the source.
+    pub fn finish_replayed(
+        self,
+        replica: &Replica,
+        incident: &Incident,
+        definitions: &Definitions,
+        target: &Client,
+    ) -> Result<Changes> {
+        let oids = oids(replica)?;
         let mut changes = self.finish()?;
         changes.is_replayed = true;
         changes.lost.iter_mut().for_each(|lost| lost.forget_identities());
+        let by_oid =
+            |(name, layout): (TableName, Layout)| Some((*oids.get(&hex::encode(name.key()))?, layout));
+        let mut layouts = BTreeMap::from_iter(definitions.layouts.clone().into_iter().filter_map(by_oid));
+        let is_unknown = |subject: &Subject| subject.oid.is_some_and(|oid| !layouts.contains_key(&oid));
+        if changes.subjects.iter().any(is_unknown) && incident.drops.is_empty() {
+            // Version 0.4.0 recorded no layouts. The live ones apply if no definition has changed since.
+            let live: Schema = target.query(&Schema::query())?;
+            if live.fingerprint == incident.fingerprint {
+                for (oid, layout) in live.layouts().into_iter().filter_map(by_oid) {
+                    layouts.entry(oid).or_insert(layout);
+                }
+            }
+        }
         for subject in &mut changes.subjects {
-            (subject.oid, subject.file) = (subject.oid.map(|_| 0), None);
+            subject.file = None;
+            if let Some(oid) = subject.oid {
+                layouts
+                    .get(&oid)
+                    .and_then(|layout| identify(subject, layout))
+                    .ok_or_else(|| refusal(&subject.name, UNIDENTIFIED))?;
+            }
             for column in subject
                 .columns
                 .iter_mut()
@@ -101,8 +140,37 @@ impl Capture {
                 .iter_mut()
                 .for_each(|sequence| sequence["oid"] = 0.into());
         }
+        check_row_security(&changes.subjects, target)?;
         Ok(changes)
     }
+}
+
+/// Replaces the scratch server's OID and column numbers. Returns `None` if a column is unknown.
+fn identify(subject: &mut Subject, layout: &Layout) -> Option<()> {
+    subject.oid = Some(layout.oid);
+    for column in subject.columns.iter_mut().chain(&mut subject.last_columns) {
+        column.number = layout.number_of(&column.name)?;
+    }
+    Some(())
+}
+
+/// Fails if policies hide rows from the role. On a managed server, no role is a superuser.
+fn check_row_security(subjects: &[Subject], target: &Client) -> Result<()> {
+    let tables = subjects
+        .iter()
+        .map(|subject| json!({"name": subject.name, "id": subject.oid}));
+    let hidden: Vec<String> = target.query(&format!(
+        "SELECT to_json(ARRAY(SELECT name FROM json_to_recordset({}) subject (name text, id oid) \
+         WHERE row_security_active(coalesce((SELECT oid FROM pg_class WHERE oid = id), to_regclass(name)::oid))))",
+        literal(&json!(Vec::from_iter(tables)).to_string())
+    ))?;
+    hidden.first().map_or(Ok(()), |name| {
+        let reason = format!(
+            "row-level security hides rows from this role; connect as a role with BYPASSRLS or, as the owner, run \
+             ALTER TABLE {name} NO FORCE ROW LEVEL SECURITY, repeat the command, and force it again"
+        );
+        Err(refusal(name, &reason))
+    })
 }
 
 fn oids(replica: &Replica) -> Result<BTreeMap<String, u32>> {

@@ -1,6 +1,6 @@
 //! Converts the results of a scan of WAL to the entries of a listing.
 
-use holdfast_job::event::EventId;
+use holdfast_job::{event::EventId, wal::Mark};
 use holdfast_postgres::{DamageKind, Summary, TimelineHistory};
 use holdfast_restore::{
     events::{Damage, Entry, Event, EventKind, Listing},
@@ -10,8 +10,26 @@ use holdfast_restore::{
 /// Maximum number of changes that are kept of one incident.
 const CHANGES_MAX: usize = 1000;
 
-/// Adds a result of the scan, unless the filter excludes it. Returns it as an event if it is one transaction.
+/// As [`add_summary`], for a scan of WAL.
 pub(super) fn add(listing: &mut Listing, summary: Summary, history: &TimelineHistory) -> Option<Event> {
+    let lsn = summary.stop.lsn;
+    let timeline = history.timeline_at(lsn);
+    let detail = match summary.xid {
+        0 => format!("interrupted command at {lsn} on timeline {timeline}"),
+        xid => format!("transaction {xid} at {lsn} on timeline {timeline}"),
+    };
+    add_summary(listing, summary, detail, |mark| {
+        EventId::Postgres(history.timeline_at(mark.lsn), mark)
+    })
+}
+
+/// Adds a result of a scan, unless the filter excludes it. Returns it as an event if it is one transaction.
+pub fn add_summary(
+    listing: &mut Listing,
+    summary: Summary,
+    detail: String,
+    id_of: impl Fn(Mark) -> EventId,
+) -> Option<Event> {
     let is_selected = |table: &String| {
         summary
             .damage
@@ -22,16 +40,8 @@ pub(super) fn add(listing: &mut Listing, summary: Summary, history: &TimelineHis
     if !listing.filter.table.as_ref().is_none_or(is_selected) {
         return None;
     }
-    let (lsn, xid) = (summary.stop.lsn, summary.xid);
-    let timeline = history.timeline_at(lsn);
-    let detail = match xid {
-        0 => format!("interrupted command at {lsn} on timeline {timeline}"),
-        _ => format!("transaction {xid} at {lsn} on timeline {timeline}"),
-    };
-    let (id, is_destructive) = (
-        EventId::Postgres(timeline, summary.stop),
-        !summary.damage.is_empty(),
-    );
+    let id = id_of(summary.stop);
+    let is_destructive = !summary.damage.is_empty();
     let (mut damage, mut lesser) = (describe(summary.damage, true), describe(summary.lesser, false));
     if !is_destructive {
         damage = std::mem::take(&mut lesser);
@@ -55,8 +65,7 @@ pub(super) fn add(listing: &mut Listing, summary: Summary, history: &TimelineHis
         })
     };
     if event.is_some() {
-        let incident = EventId::Postgres(history.timeline_at(summary.incident.lsn), summary.incident);
-        listing.add_transaction(entry, incident);
+        listing.add_transaction(entry, id_of(summary.incident));
     } else {
         listing.add_incident(entry);
     }

@@ -36,7 +36,7 @@ fn undo_restores_the_twin_without_a_superuser() {
     check_cases(&Servers { protected, twin }, 15, seed::count(8, 100), adapt);
 }
 
-/// The stream does not group transactions into incidents, and only a superuser can undo beside a deferrable key.
+/// The stream does not group drops with other changes, and only a superuser can undo beside a deferrable key.
 fn adapt(mut case: Case) -> Option<Case> {
     case.setup = (case.setup.replace("GRANT USAGE ON", "GRANT USAGE, CREATE ON"))
         .replace("UNIQUE (code) DEFERRABLE", "UNIQUE (code)");
@@ -44,7 +44,7 @@ fn adapt(mut case: Case) -> Option<Case> {
     let accident = case.history.split("-- other work").next().unwrap();
     let is_named_twice = |tag: &String| accident.lines().filter(|line| line.contains(tag)).count() > 1;
     let updates_dropped_table = case.kind == Kind::DropTable && case.tags.iter().any(is_named_twice);
-    (!matches!(case.kind, Kind::DeleteBurst | Kind::Clean) && !updates_dropped_table).then_some(case)
+    (case.kind != Kind::Clean && !updates_dropped_table).then_some(case)
 }
 
 impl Stage for Servers {
@@ -81,15 +81,21 @@ impl Stage for Servers {
         self.protected.wait_protected();
         let _ = self.protected.cluster.backup(SOURCE).ok();
         let since = self.protected.wait_protected();
-        let damaged = batch.iter().map(|case| {
+        let damaged = batch.iter().enumerate().map(|(index, case)| {
             let state = self.state_after(self.live(), case, &case.history);
-            // The drops of two cases would otherwise be one event.
+            // The drops or the truncations of two cases would otherwise be one incident.
+            self.run(
+                self.live(),
+                DATABASE,
+                &format!("CREATE SCHEMA case_gap{index};\n"),
+            );
             self.protected.wait_protected();
             state
         });
         (
             damaged.collect(),
-            self.protected.events(&["--since", &since, "--threshold", "10"]),
+            self.protected
+                .incidents(&["--since", &since, "--threshold", "10"]),
         )
     }
 }

@@ -128,7 +128,8 @@ fn a_time_after_a_schema_change_is_exact_from_the_snapshot_of_its_finished_copy(
             match findings.exact {
                 Some(selection) => exact.push((time, selection.sources.rows.contains_key(&table))),
                 None => assert!(
-                    findings.exact_until_us == Some(20) && findings.unverified.unwrap().doubts(&table)
+                    findings.exact_until_us == Some(20)
+                        && findings.unverified.unwrap().definitions_offset() == 0
                 ),
             }
         }

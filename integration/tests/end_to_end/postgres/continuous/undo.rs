@@ -1,0 +1,88 @@
+//! Tests the undo of several transactions, and of altered tables, in a logical stream.
+
+use super::{ALLOW_UNDO, Protected};
+use crate::sources::redis::assert_reports;
+use holdfast_core::ErrorKind;
+
+const USERS: &str = "CREATE TABLE users (id int PRIMARY KEY, name text, visits int DEFAULT 0);
+    INSERT INTO users SELECT n, 'n' || n FROM generate_series(1, 2700) n; ANALYZE users";
+const INTACT: &str = "SELECT count(*) FROM users WHERE name = 'n' || id";
+
+fn start(more: &str) -> Protected {
+    let protected = Protected::start(&format!("{USERS}; {more}"));
+    protected.db.execute(ALLOW_UNDO);
+    protected
+}
+
+fn newest(protected: &Protected) -> String {
+    protected.incidents(&[]).pop().unwrap()["id"]
+        .as_str()
+        .unwrap()
+        .into()
+}
+
+#[test]
+fn batches_are_undone_together_and_the_work_between_them_is_kept() {
+    let protected = start("");
+    let batches = (0..3).map(|batch| {
+        format!(
+            "BEGIN; UPDATE users SET name = 'lost' WHERE (id - 1) / 1000 = {batch}; COMMIT;
+             BEGIN; UPDATE users SET visits = visits + 1 WHERE id IN (7, 2000); COMMIT;"
+        )
+    });
+    protected.db.sql(&String::from_iter(batches));
+    let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
+    assert_eq!(protected.db.sql(INTACT), "2700");
+    assert_eq!(protected.db.sql("SELECT sum(visits) FROM users"), "6");
+}
+
+#[test]
+fn a_backfill_is_undone_beside_its_new_column_and_after_a_rename() {
+    let protected = start("");
+    let db = &protected.db;
+    db.sql("ALTER TABLE users ADD is_new bool NOT NULL DEFAULT false; UPDATE users SET name = 'lost'");
+    let id = newest(&protected);
+    db.sql("ALTER TABLE users RENAME name TO title");
+    let _ = protected.undo(&id, &["--yes"]).ok();
+    assert_eq!(
+        db.sql("SELECT count(*) FROM users WHERE title = 'n' || id"),
+        "2700"
+    );
+}
+
+#[test]
+fn rows_whose_new_column_has_unknown_values_are_refused() {
+    let protected = start("");
+    protected
+        .db
+        .sql("ALTER TABLE users ADD nick text; UPDATE users SET nick = 'a' WHERE id = 1; DELETE FROM users");
+    let unsupported = ErrorKind::Unsupported.exit_code().into();
+    assert_reports(
+        protected.undo(&newest(&protected), &["--yes"]),
+        unsupported,
+        "its definition changed",
+    );
+    assert_eq!(protected.db.sql(INTACT), "0");
+}
+
+#[test]
+fn a_skipped_table_follows_in_a_second_undo() {
+    let protected = start("CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1)");
+    let db = &protected.db;
+    db.sql("DELETE FROM users; DELETE FROM notes");
+    let id = newest(&protected);
+    let _ = protected.undo(&id, &["--yes", "--skip-table", "notes"]).ok();
+    db.sql("DELETE FROM users WHERE id = 1");
+    let _ = protected.undo(&id, &["--yes"]).ok();
+    assert_eq!(db.sql(&format!("SELECT ({INTACT}), (TABLE notes)")), "2699|1");
+}
+
+#[test]
+fn a_table_swap_is_no_event() {
+    let protected = start("");
+    protected.db.sql(
+        "CREATE TABLE fresh (LIKE users INCLUDING ALL); INSERT INTO fresh SELECT * FROM users WHERE id > 9;
+         DROP TABLE users; ALTER TABLE fresh RENAME TO users",
+    );
+    assert!(protected.incidents(&[]).is_empty());
+}
