@@ -147,7 +147,8 @@ impl Tracker {
         let mut created = BTreeSet::new();
         for (key, affected) in difference {
             match affected.before.zip(affected.after) {
-                Some((before, after)) if before.oid == after.oid || has_oid(later, before.oid) => {}
+                Some((before, after))
+                    if has_oid(later, before.oid) || after.columns.len() < before.columns.len() => {}
                 Some((_, after)) if has_oid(earlier, after.oid) => _ = renamed.insert(*key),
                 Some(_) => _ = created.insert(*key),
                 None => {}
