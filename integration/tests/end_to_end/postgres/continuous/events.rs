@@ -219,7 +219,7 @@ fn an_undo_keeps_later_work_is_recorded_and_refuses_what_it_cannot_know() {
     assert_eq!(db.sql(states), "1later 5000lost");
     let listed = protected.events(&[]);
     assert!(
-        listed.len() == 1 && listed[0]["undone_at"].is_string(),
+        listed.len() == 1 && listed[0]["partly_undone_at"].is_string(),
         "{listed:?}"
     );
     db.sql("UPDATE orders SET state = 'lost' WHERE id = 2");
@@ -303,10 +303,14 @@ fn a_rewrite_is_not_taken_for_insertions() {
         .as_str()
         .unwrap()
         .to_owned();
-    let _ = protected.undo(&id, &["--yes"]).ok();
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        ErrorKind::Unsupported.exit_code().into(),
+        "its definition changed",
+    );
     assert_eq!(
-        db.sql("SELECT (SELECT count(*) FROM orders), (TABLE notes)"),
-        "1000|1"
+        db.sql("SELECT num_nulls(to_regclass('orders'), to_regclass('notes'))"),
+        "2"
     );
 }
 
