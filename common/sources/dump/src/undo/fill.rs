@@ -129,7 +129,7 @@ impl<'f> Filler<'f> {
         let [key, lost] = [key, lost].map(|indexes| Vec::from_iter(indexes.iter().map(|index| index + 1)));
         writeln!(
             script,
-            "\\.\nSET LOCAL TimeZone = UTC;\nSELECT to_json(pg_temp.undo_fill(ARRAY{key:?}, ARRAY{lost:?})) AS filled \\gset\n{}COMMIT;\n\\o\nSELECT :'filled';\n\\o /dev/null",
+            "\\.\nSELECT to_json(pg_temp.undo_fill(ARRAY{key:?}, ARRAY{lost:?})) AS filled \\gset\n{}COMMIT;\n\\o\nSELECT :'filled';\n\\o /dev/null",
             self.marking
         )?;
         script.flush()?;

@@ -368,7 +368,8 @@ impl Changes {
         }
         Ok(writeln!(
             script,
-            "CALL pg_temp.undo_advance_sequences();\nSELECT pg_temp.undo_report({EXAMPLES_MAX});\n\\endif"
+            "CALL pg_temp.undo_advance_sequences();\nCALL pg_temp.undo_remove_guards();\n\
+             SELECT pg_temp.undo_report({EXAMPLES_MAX});\n\\endif"
         )?)
     }
 

@@ -370,7 +370,8 @@ impl Script {
     /// Describes the locks. With `is_online`, the columns are committed before they are filled.
     pub fn lock_notes(&self, is_online: bool) -> Vec<String> {
         let column = if is_online {
-            "all access waits for a moment while a column is added, and reads and writes continue while it is filled"
+            "all access waits for a moment while a column is added, and at the commit; reads and writes continue while it \
+             is filled, but updates that set it to NULL or to its default fail"
         } else {
             "all access waits while a column is added and filled"
         };

@@ -125,11 +125,20 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
     );
     assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
 
+    // The repetition would take this row for an unfilled one.
+    shop.sql(
+        "DO $$ BEGIN UPDATE users SET phone = NULL WHERE id = 1; RAISE 'the update succeeded';
+        EXCEPTION WHEN object_in_use THEN END $$",
+    );
     shop.sql("UPDATE users SET phone = '0' WHERE id = 0");
     let _ = shop.undo(event, &["--yes"]).ok();
     assert_eq!(
         shop.sql("SELECT count(*) FROM users WHERE phone = id::text"),
         "6001"
+    );
+    assert_eq!(
+        shop.sql("SELECT count(*) FROM pg_proc WHERE proname LIKE 'holdfast_undo%'"),
+        "0"
     );
     let events = shop.events(&[]);
     assert!(

@@ -27,6 +27,8 @@ EXCEPTION WHEN integrity_constraint_violation OR data_exception OR lock_not_avai
 END $$;
 CREATE TEMPORARY TABLE undo_filled (number int8) ON COMMIT DELETE ROWS;
 
+-- The initial values of the columns are compared as text.
+SET TimeZone = UTC;
 -- A table that cannot be mapped is left to the live transaction, which reports the reason.
 CALL pg_temp.undo_note_existing();
 DO $$

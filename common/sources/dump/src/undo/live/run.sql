@@ -185,6 +185,19 @@ EXCEPTION WHEN SQLSTATE 'HF001' THEN
     RETURN SQLERRM;
 END $$;
 
+-- Drops the triggers of add.sql, and their functions. That blocks readers, so it follows all writes.
+CREATE PROCEDURE pg_temp.undo_remove_guards() LANGUAGE plpgsql AS $$
+DECLARE
+    guard regprocedure;
+BEGIN
+    FOR guard IN SELECT tgfoid FROM undo_options, undo_tables JOIN undo_columns USING (tab)
+        JOIN pg_trigger ON tgrelid = rel AND tgname = 'holdfast_undo_' || number
+        WHERE NOT is_preview AND role = 'lost' AND description->'changed' ? name
+    LOOP
+        EXECUTE format('DROP FUNCTION %s CASCADE', guard);
+    END LOOP;
+END $$;
+
 -- Describes a change for people: the key, and the values that are reverted.
 CREATE FUNCTION pg_temp.undo_example(change int8) RETURNS text LANGUAGE sql AS $$
     SELECT concat_ws(': ',
