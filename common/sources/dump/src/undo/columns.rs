@@ -50,7 +50,7 @@ pub(super) struct Part<'s> {
 pub(super) struct Selection<'s> {
     pub parts: Vec<Part<'s>>,
     pub notes: Vec<String>,
-    /// Whether `--column` leaves changes out.
+    /// Whether `--column`, or the separation of a loop, leaves changes out.
     pub is_partial: bool,
 }
 
@@ -100,7 +100,7 @@ pub(super) fn select<'s>(
                     chosen.insert(index);
                 }
             }
-            selection.is_partial |= chosen != updated || census.deleted + census.inserted > 0;
+            selection.is_partial |= chosen != census.changed || census.deleted + census.inserted > 0;
             if chosen.is_empty() {
                 continue;
             }
@@ -112,7 +112,9 @@ pub(super) fn select<'s>(
                 .filter(|main| census.sets.len() > 1 || census.is_disordered(main))
         {
             if subjects.len() > 1 || !census.is_separable(main, burst_len) {
-                let arguments = main.iter().flat_map(|index| {
+                // Among other updates, those in no order are probably the application's.
+                let is_proposed = census.sets.len() == 1 || !census.is_disordered(main);
+                let arguments = main.iter().filter(|_| is_proposed).flat_map(|index| {
                     [
                         "--column".to_owned(),
                         format!("{table}.{}", subject.columns[*index].name),
@@ -126,9 +128,12 @@ pub(super) fn select<'s>(
             }
             path = narrow(subject, main, main)?;
             changed.clone_from(main);
+            // A script can also make unordered updates in transactions of their own.
+            selection.is_partial = true;
             selection.notes.push(format!(
                 "{table}: only the loop over {} is reverted; the other updates were separate transactions in no order, \
-                 so they are the application's",
+                 so they are probably the application's. They stay, and the event counts as partly undone; if they are the \
+                 script's, revert them with --column",
                 names(subject, main)
             ));
         }
@@ -245,6 +250,10 @@ impl Census {
             || self.sets.len() >= SETS_MAX
             || self.is_disordered(main)
         {
+            return false;
+        }
+        // A transaction with several rows is the loop's own, or a batch.
+        if self.sequence.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return false;
         }
         let own = self.sequence.iter().filter(|(_, _, set)| set == main);
@@ -365,5 +374,21 @@ mod tests {
         assert!(!is_separable(&[1, 2], 12, 112));
         assert!(!is_separable(&[1, 2], 0, 200));
         assert!(!is_separable(&[2], 0, 100));
+    }
+
+    #[test]
+    fn an_update_in_a_transaction_of_the_loop_is_not_the_applications() {
+        let main = Set::from([1]);
+        for (writer, expected) in [(21, true), (20, false)] {
+            let mut census = Census {
+                sets: BTreeMap::from([(main.clone(), 100), (Set::from([2]), 1)]),
+                updated: 101,
+                sequence: Vec::from_iter((0..100).map(|row| (row * 2, (0, row), main.clone()))),
+                ..Census::default()
+            };
+            census.sequence.push((writer, (9, 0), Set::from([2])));
+            census.sequence.sort_unstable();
+            assert_eq!(census.is_separable(&main, 200), expected);
+        }
     }
 }
