@@ -74,7 +74,7 @@ fn a_replaced_or_retyped_column_needs_a_decision() {
     let shop = Shop::start(USERS);
     let event = &shop.accident("DELETE FROM users WHERE id > 1500");
     shop.sql("ALTER TABLE users DROP price, ADD price int DEFAULT 100, ADD dollars numeric(5, 2)");
-    assert_stops(&shop, event, "--successor price=NEW");
+    assert_stops(&shop, event, "--successor public.users.price=NEW");
     let successor = ["--yes", "--successor", "users.price=dollars"];
     let refusal = shop.undo(event, &successor).expect_code(code(Unsupported));
     assert!(

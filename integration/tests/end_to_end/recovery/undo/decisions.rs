@@ -93,7 +93,7 @@ fn doubtful_cases_stop_until_the_user_decides() {
     shop.sql(
         "ALTER TABLE accounts RENAME plan TO retired; ALTER TABLE accounts ADD plan text DEFAULT 'free'",
     );
-    refused(event, Unsupported, "--successor plan=NEW");
+    refused(event, Unsupported, "--successor public.accounts.plan=NEW");
     shop.sql("ALTER TABLE accounts DROP plan; ALTER TABLE accounts RENAME retired TO plan");
     refused(event, Unsupported, "--remove-from public.audit");
     let _ = shop.undo(event, &["--yes", "--skip-table", "audit"]).ok();

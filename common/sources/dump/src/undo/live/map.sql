@@ -72,14 +72,14 @@ BEGIN
 
     IF is_replaced AND d->'successors' = '{}' THEN
         PERFORM pg_temp.undo_refuse(label, 'another table has taken its name since; if the columns of the same names have the same meaning, '
-            'add --successor ''*''');
+            'add --successor ''' || label || '.*''');
     END IF;
     SELECT CASE WHEN successor <> '' THEN format('the successor %I of the column %I does not exist', successor, earlier)
         WHEN number IS NOT NULL THEN format('the column %I was renamed to %I, and another column has its name; state which one gets the values '
-            'with --successor %s=NEW', earlier, name, earlier)
+            'with --successor %s.%s=NEW', earlier, name, label, earlier)
         WHEN is_key AND d->'key' <> '[]' OR is_key AND successor = '' THEN format('the column %I, which identifies its rows, no longer exists', earlier)
-        ELSE format('the column %1$I was dropped or replaced since; if a column has the same meaning and unit, add --successor %1$s=NEW; '
-            'to discard the earlier values, add --successor %1$s=', earlier) END
+        ELSE format('the column %1$I was dropped or replaced since; if a column has the same meaning and unit, add --successor %2$s.%1$s=NEW; '
+            'to discard the earlier values, add --successor %2$s.%1$s=', earlier, label) END
     INTO problem FROM undo_columns c, LATERAL (SELECT d->'columns'->(place - 1)->>'name') e (earlier), LATERAL (SELECT d->'successors'->>earlier) s (successor)
     WHERE tab = this AND CASE WHEN number IS NULL THEN is_key OR coalesce(successor <> '', d->'changed' ? earlier)
         ELSE successor IS NULL AND EXISTS (SELECT FROM undo_columns other WHERE other.tab = this AND other.name = earlier AND other.number <> c.number) END
