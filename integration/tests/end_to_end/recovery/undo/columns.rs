@@ -96,6 +96,18 @@ fn a_replaced_or_retyped_column_needs_a_decision() {
 }
 
 #[test]
+fn a_later_rewrite_of_a_column_needs_a_decision() {
+    let shop = Shop::start(USERS);
+    let event = &shop.accident("UPDATE users SET price = 0");
+    for new_type in ["int", "bigint"] {
+        shop.sql(&format!(
+            "ALTER TABLE users ALTER price TYPE {new_type} USING price * 100"
+        ));
+        assert_stops(&shop, event, "--convert public.users.price");
+    }
+}
+
+#[test]
 fn a_migration_keeps_its_record_while_its_objects_stay() {
     let shop = Shop::start(&format!("{USERS} CREATE TABLE applied (number int PRIMARY KEY)"));
     let event =

@@ -104,9 +104,10 @@ fn database_equals_a_twin_without_the_accident() {
     // The later deletion logged a row that is identical to those of the accident.
     let expected = server.query_in("twin", CONTENT);
 
-    let _ = shop.undo(event, &["--yes", "--single"]).ok();
+    let options = ["--yes", "--single", "--convert", "count"];
+    let _ = shop.undo(event, &options).ok();
     assert_eq!(shop.sql(CONTENT), expected);
-    let _ = shop.undo(event, &["--yes", "--single", "--again"]).ok();
+    let _ = shop.undo(event, &[&options[..], &["--again"]].concat()).ok();
     assert_eq!(shop.sql(CONTENT), expected);
     assert!(shop.sql("SELECT nextval('users_id_seq')").parse::<u32>().unwrap() > 500);
 }

@@ -101,6 +101,20 @@ BEGIN
     IF problem IS NOT NULL THEN
         PERFORM pg_temp.undo_refuse(label, problem || '; the undo can cast the earlier values', ARRAY(SELECT unnest(arguments)));
     END IF;
+    -- A change of type that rewrites the table may have a USING clause. One between integer types always rewrites it.
+    -- Otherwise, the transaction that gave the table or its indexes their files has also altered the column.
+    SELECT string_agg(quote_ident(name), ', ' ORDER BY place), array_agg(ARRAY['--convert', label || '.' || earlier] ORDER BY place)
+    INTO problem, arguments FROM undo_columns JOIN pg_attribute a ON attrelid = by_oid AND attnum = number
+    CROSS JOIN LATERAL (SELECT d->'columns'->(place - 1)->>'name') e (earlier)
+    JOIN jsonb_array_elements(d->'last_columns') l ON l->>'name' = earlier
+    WHERE tab = this AND role IN ('plain', 'stamp') AND (is_key OR d->'changed' ? earlier) AND NOT d->'converted' ? earlier
+        AND (type <> (l->>'type_oid')::oid AND ARRAY[type, (l->>'type_oid')::oid] <@ '{int2,int4,int8}'::regtype[]::oid[]
+            OR pg_relation_filenode(target) <> (d->>'file')::oid AND EXISTS (SELECT FROM pg_class r WHERE r.xmin = a.xmin
+                AND (r.oid = target OR r.oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = target))));
+    IF problem IS NOT NULL THEN
+        PERFORM pg_temp.undo_refuse(label, format('a later migration rewrote the table, and may have converted the values of %s; '
+            'if they have kept their meaning and unit, the undo can use the earlier values', problem), ARRAY(SELECT unnest(arguments)));
+    END IF;
     INSERT INTO undo_notes SELECT format('the earlier values of the column %I of %s are discarded', name, target)
     FROM undo_columns WHERE tab = this AND number IS NULL AND d->'changed' ? name;
 END $$;
