@@ -3,6 +3,7 @@
 mod archive;
 mod contested;
 mod copy;
+mod files;
 mod omissions;
 mod parallel;
 mod rehearsal;
@@ -19,12 +20,17 @@ use crate::{
     selection::{self, RELATIONS, Relation},
     watch,
 };
+use files::Files;
 use holdfast_core::{Code, ErrorKind, HasKind as _, count_of};
 use holdfast_job::gap::{Cause, Gap};
 use omissions::Omissions;
 use parallel::Parallel;
 use serde::Deserialize;
-use std::{collections::BTreeSet, ffi::OsString, io::Read};
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    io::{BufRead as _, BufReader, Read},
+};
 
 /// Maximum number of databases in one source. Each is one stream, and a snapshot holds at most 1024 streams.
 const DATABASES_MAX: usize = 1000;
@@ -489,10 +495,38 @@ impl Plan {
                 )),
             }
         }
-        let process = self.pg_dump(&client, database, self.snapshot.as_deref())?;
-        watch::stream(&client, process, self.yield_to_locks, |output| {
-            store.file(&database.path(), output)
-        })
+        self.dump_serially(&client, database, store)
+    }
+
+    /// As [`Self::dump_database`], with `pg_dump` alone.
+    fn dump_serially(&self, client: &Client, database: &Database, store: &mut dyn Store) -> Result<bool> {
+        let snapshot = self.snapshot.as_deref();
+        let process = self.pg_dump(client, database, snapshot)?;
+        // The caller of a copy checks its tables.
+        if self.manifest.content == Content::Schema || !self.restriction.is_empty() {
+            return watch::stream(client, process, self.yield_to_locks, |output| {
+                store.file(&database.path(), output)
+            });
+        }
+        let files = Files::read(client, snapshot)?;
+        let mut check = None;
+        let stored = watch::stream(client, process, self.yield_to_locks, |output| {
+            // `pg_dump` writes nothing before it has locked all tables.
+            let mut output = BufReader::new(output);
+            if !output.fill_buf()?.is_empty() {
+                check = files.find_change(client, database).ok();
+            }
+            match &check {
+                Some(Some(error)) => Err(error.clone()),
+                _ => store.file(&database.path(), &mut output),
+            }
+        });
+        // A change takes precedence over the error with which the stopped `pg_dump` exits.
+        let change = match check {
+            None if stored.is_ok() => files.find_change_late(client, database)?,
+            _ => check.flatten(),
+        };
+        change.map_or(stored, Err)
     }
 
     fn dump_client(&self, database: &Database) -> Client {

@@ -58,3 +58,36 @@ fn a_repeated_dump_reads_the_truncated_table_first_and_releases_it() {
         (!status().contains("locks public.positions")).then_some(())
     });
 }
+
+#[test]
+fn a_dump_is_repeated_if_a_table_is_reloaded_between_its_snapshot_and_its_lock() {
+    let protected = Protected::start(SCHEMA);
+    let (cluster, db) = (&protected.cluster, &protected.db);
+    let earlier = cluster.snapshots(SOURCE);
+    let _job = db.hold(
+        DATABASE,
+        "TRUNCATE positions; INSERT INTO positions VALUES (1);
+         DO 'BEGIN WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND relation = ''positions''::regclass) LOOP
+         PERFORM pg_sleep(0.05); END LOOP; END'; COMMIT",
+    );
+    db.wait_for_session("wait_event = 'PgSleep'");
+    let _ = cluster.backup(SOURCE).ok();
+    db.end_held_sessions();
+
+    let mut snapshots = cluster.snapshots(SOURCE);
+    snapshots.retain(|id| !earlier.contains(id));
+    let snapshot = format!("{SOURCE}@{}", snapshots[0]);
+    let into = db.connection();
+    let restore = [
+        "restore",
+        &snapshot,
+        "--into",
+        &into,
+        "--database",
+        DATABASE,
+        "--as",
+        "copy",
+    ];
+    let _ = cluster.ctl(restore).ok();
+    assert_eq!(db.query_in("copy", "TABLE positions"), "1");
+}
