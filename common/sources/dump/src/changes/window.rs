@@ -3,7 +3,7 @@
 use super::decode::{self, Change, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of commits that are remembered. They take 24 MiB. Later ones are ignored.
+/// Maximum number of commits that are remembered. They take 24 MiB. Of the later ones, only the last is kept.
 const COMMITS_MAX: usize = 1 << 20;
 /// Maximum number of labels that are remembered for one table, and the maximum length of a label.
 const LABELS_MAX: usize = 100;
@@ -34,9 +34,8 @@ pub(super) struct Window {
 
 impl Window {
     pub fn push(&mut self, commit: Commit) {
-        if self.commits.len() < COMMITS_MAX {
-            self.commits.push(commit);
-        }
+        self.commits.truncate(COMMITS_MAX - 1);
+        self.commits.push(commit);
     }
 
     pub fn note_unknown_table(&mut self, key: &[u8]) {
@@ -81,6 +80,15 @@ impl Window {
                 .filter(|commit| xids.contains(&commit.xid))
                 .copied(),
         )
+    }
+
+    /// The commit of a transaction. For a subtransaction, it is the last one that may be its parent, which has a lower ID.
+    pub fn latest_commit_of(&self, xid: u32) -> Option<Commit> {
+        let is_incomplete = self.commits.len() == COMMITS_MAX;
+        let may_be_parent =
+            |commit: &&Commit| is_incomplete || commit.xid.wrapping_sub(xid).cast_signed() < 0;
+        let own = self.commits.iter().find(|commit| commit.xid == xid);
+        own.or_else(|| self.commits.iter().rfind(may_be_parent)).copied()
     }
 
     /// Estimates the commit that dropped a table, which leaves no trace in the catalog. It is not before the table's

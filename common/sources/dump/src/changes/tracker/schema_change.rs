@@ -85,15 +85,12 @@ impl Tracker {
                 .tables
                 .get(&first.table.key())
                 .and_then(|known| known.last_xid);
-            // The ID of a subtransaction matches no commit, so the table's last known alteration stands in for it.
-            let known = [&affected.column_droppers(&remaining), &affected.xids]
-                .into_iter()
-                .find_map(|xids| commits.iter().rfind(|commit| xids.contains(&commit.xid)).copied())
-                .filter(|_| first.column.is_some());
-            let commit = known.or_else(|| {
-                self.window
-                    .likely_drop(last_xid.filter(|_| first.column.is_none()), &definers)
-            });
+            // An early date would lose values. After a late one, the replay halts at a change that lacks the column.
+            let droppers = affected.column_droppers(&remaining).into_iter();
+            let known = droppers
+                .filter_map(|xid| self.window.latest_commit_of(xid))
+                .max_by_key(|commit| commit.lsn);
+            let commit = known.or_else(|| self.window.likely_drop(last_xid, &definers));
             if let Some(commit) = commit {
                 drops
                     .entry(commit.lsn)

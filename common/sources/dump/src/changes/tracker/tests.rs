@@ -196,6 +196,7 @@ fn a_schema_change_copies_only_the_affected_tables_and_dates_the_drops() {
     );
     let drop_column = |tables: &mut Vec<Table>| {
         tables[0].columns.remove(&2);
+        tables[0].dropped_by = [(2, 6)].into();
         tables[0].xids = [6].into();
     };
     assert_eq!(
@@ -210,6 +211,16 @@ fn a_column_is_dropped_by_its_own_transaction_and_not_by_an_earlier_alteration()
         tables[0].columns.remove(&2);
         tables[0].dropped_by = [(2, 7)].into();
         tables[0].xids = [6, 7].into();
+    });
+    assert!(items.contains("dropped note|commit 7"), "{items}");
+}
+
+#[test]
+fn a_column_that_a_subtransaction_dropped_is_not_dated_before_its_parent() {
+    let items = after_change(|tables| {
+        tables[0].columns.remove(&2);
+        tables[0].dropped_by = [(2, 8)].into();
+        tables[0].xids = [6, 8].into();
     });
     assert!(items.contains("dropped note|commit 7"), "{items}");
 }
