@@ -26,6 +26,7 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
         'is_configuration', c.oid IN (SELECT unnest(extconfig) FROM pg_extension),
         'bytes', greatest(0, relpages::int8 + coalesce((SELECT relpages FROM pg_class WHERE oid = c.reltoastrelid), 0))
             * current_setting('block_size')::int8,
+        'rows', greatest(0, reltuples::int8, pg_stat_get_live_tuples(c.oid)),
         'storage', concat_ws(' ', relpersistence, reltoastrelid, relreplident, indkey, (SELECT p.indkey FROM pg_index p WHERE p.indrelid = c.oid AND p.indisprimary)),
         'constraints', concat(ARRAY(SELECT indexrelid FROM pg_index u WHERE u.indrelid = c.oid AND u.indisvalid ORDER BY 1),
             ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND convalidated AND contype <> 'f' ORDER BY 1)),
@@ -86,6 +87,9 @@ pub(super) struct Table {
     pub is_configuration: bool,
     /// An estimate of its size.
     pub bytes: u64,
+    /// An estimate of its number of rows; zero if that is unknown.
+    #[serde(default)]
+    pub rows: u64,
     /// Its persistence, TOAST table, replica identity and primary key.
     pub storage: String,
     /// Identifies its indexes and its constraints other than foreign keys.

@@ -14,7 +14,7 @@ use super::{
     note::{CopyOrder, Note, SkipReason},
     range::End,
     schema::{FINGERPRINT_QUERY, Schema},
-    window::{Commit, Window},
+    window::{Commit, Window, rows_after},
 };
 use holdfast_core::UnixMillis;
 use serde::Deserialize;
@@ -115,6 +115,8 @@ struct Known {
     index: usize,
     /// The last transaction that changed it.
     last_xid: Option<u32>,
+    /// The approximate number of its rows.
+    rows: u64,
 }
 
 /// The state of one connection's stream.
@@ -340,10 +342,12 @@ impl Tracker {
             self.key.push(0);
             self.key.extend_from_slice(&named.name.unquoted());
             let Some(known) = self.tables.get_mut(&self.key) else {
+                self.window.note_unknown_table(&self.key, head.operation);
                 self.note_unknown_table(open)?;
                 continue;
             };
             known.last_xid = Some(open.xid);
+            known.rows = rows_after(known.rows, head.operation);
             let (index, table) = (known.index, &self.schema.tables[known.index]);
             let identifies_row = match head.operation {
                 Operation::Update => head.has_old_key || table.has_key,
@@ -382,7 +386,6 @@ impl Tracker {
             return Ok(());
         }
         open.last_unknown.clone_from(&self.key);
-        self.window.note_unknown_table(&self.key);
         // The fingerprint misses a schema that is renamed and renamed back.
         let split = |key: &[u8]| key.iter().position(|byte| *byte == 0).unwrap_or(0);
         let (schema, name) = self.key.split_at(split(&self.key));
@@ -448,6 +451,7 @@ fn known_tables(schema: &Schema) -> HashMap<Vec<u8>, Known> {
                 Known {
                     index,
                     last_xid: None,
+                    rows: table.rows,
                 },
             )
         })

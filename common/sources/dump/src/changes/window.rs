@@ -1,6 +1,6 @@
 //! The commits since the last `Vouch`, among which the transaction of a schema change is sought.
 
-use super::decode::{self, Change, Value};
+use super::decode::{self, Change, Operation, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of commits that are remembered. They take 24 MiB. Of the later ones, only the last is kept.
@@ -25,8 +25,8 @@ pub(super) struct Window {
     commits: Vec<Commit>,
     /// Whether a change named an unknown table, which may have existed only within the window.
     pub has_unknown_table: bool,
-    /// The keys of the first of those tables.
-    pub unknown_tables: BTreeSet<Vec<u8>>,
+    /// The approximate number of rows of the first of those tables, by their keys.
+    pub unknown_tables: BTreeMap<Vec<u8>, u64>,
     /// By a table's position in the schema, the values of its columns that may contain labels. `None` if they are too many
     /// or too long.
     labels: BTreeMap<usize, Option<BTreeSet<Vec<u8>>>>,
@@ -38,9 +38,11 @@ impl Window {
         self.commits.push(commit);
     }
 
-    pub fn note_unknown_table(&mut self, key: &[u8]) {
-        if self.unknown_tables.len() < UNKNOWN_MAX {
-            self.unknown_tables.insert(key.to_vec());
+    pub fn note_unknown_table(&mut self, key: &[u8], operation: Operation) {
+        if let Some(rows) = self.unknown_tables.get_mut(key) {
+            *rows = rows_after(*rows, operation);
+        } else if self.unknown_tables.len() < UNKNOWN_MAX {
+            self.unknown_tables.insert(key.to_vec(), rows_after(0, operation));
         }
     }
 
@@ -101,5 +103,15 @@ impl Window {
         let later = &self.commits[start.map_or(0, |start| start + 1)..];
         let is_candidate = |commit: &&Commit| commit.is_empty || definers.contains(&commit.xid);
         later.iter().find(is_candidate).or(later.first()).copied()
+    }
+}
+
+/// The number of a table's rows after a change.
+pub(super) fn rows_after(rows: u64, operation: Operation) -> u64 {
+    match operation {
+        Operation::Insert => rows.saturating_add(1),
+        Operation::Update => rows,
+        Operation::Delete => rows.saturating_sub(1),
+        Operation::Truncate => 0,
     }
 }

@@ -86,3 +86,13 @@ fn a_table_swap_is_no_event() {
     );
     assert!(protected.incidents(&[]).is_empty());
 }
+
+#[test]
+fn a_swap_with_a_nearly_empty_table_is_a_drop() {
+    let protected = start("");
+    protected.db.sql(
+        "CREATE TABLE fresh (LIKE users INCLUDING ALL); INSERT INTO fresh SELECT * FROM users WHERE id < 9;
+         DROP TABLE users; ALTER TABLE fresh RENAME TO users",
+    );
+    assert_eq!(protected.incidents(&[]).pop().unwrap()["kind"], "drop-table");
+}

@@ -7,7 +7,7 @@ use crate::changes::{
     layout::Layout,
     note::{ChangedTable, DroppedObject, Note},
     range::End,
-    schema::Schema,
+    schema::{Schema, Table},
     window::Commit,
 };
 use std::{
@@ -131,33 +131,46 @@ impl Tracker {
         Ok(true)
     }
 
-    /// The keys of the tables whose place was taken by a table that had been filled under another name. Such a swap is
-    /// routine, unlike a table that is dropped and created again.
+    /// The keys of the tables whose place was taken by a table that had been filled under another name, with at least as
+    /// many columns and half as many rows. Such a swap is routine, unlike a table that is dropped and created again.
     fn swapped<'s>(
         &self,
         earlier: &Schema,
         later: &Schema,
         difference: &Difference<'s>,
     ) -> BTreeSet<&'s str> {
-        let has_oid = |schema: &Schema, oid: u32| schema.tables.iter().any(|table| table.oid == oid);
-        let mut renamed = BTreeSet::new();
-        let mut created = BTreeSet::new();
-        for (key, affected) in difference {
-            match affected.before.zip(affected.after) {
-                Some((before, after))
-                    if has_oid(later, before.oid) || after.columns.len() < before.columns.len() => {}
-                Some((_, after)) if has_oid(earlier, after.oid) => _ = renamed.insert(*key),
-                Some(_) => _ = created.insert(*key),
-                None => {}
+        let rows_of = |table: &Table| self.tables.get(&table.name().key()).map_or(0, |known| known.rows);
+        // A table that was created and renamed within the window shows only as changes to a name that is gone.
+        let mut vanished = Vec::new();
+        for (key, rows) in &self.window.unknown_tables {
+            let key = hex::encode(key);
+            if later.tables.iter().all(|table| table.key != key) {
+                vanished.push(*rows);
             }
         }
-        // A table that was created and renamed within the window shows only as changes to a name that is gone.
-        let unknown = self.window.unknown_tables.iter().map(hex::encode);
-        let vanished = unknown.filter(|key| later.tables.iter().all(|table| table.key != *key));
-        if vanished.count() >= created.len() {
-            renamed.append(&mut created);
+        vanished.sort_unstable();
+        let mut swapped = BTreeSet::new();
+        for (key, affected) in difference {
+            let Some((before, after)) = affected.before.zip(affected.after) else {
+                continue;
+            };
+            let rows_min = rows_of(before).div_ceil(2);
+            let remains = later.tables.iter().any(|table| table.oid == before.oid);
+            if remains || rows_min == 0 || after.columns.len() < before.columns.len() {
+                continue;
+            }
+            let rows = match earlier.tables.iter().find(|table| table.oid == after.oid) {
+                Some(renamed) => rows_of(renamed).max(after.rows),
+                None => {
+                    let index = vanished.iter().position(|rows| *rows >= rows_min);
+                    index.map_or(0, |index| vanished.remove(index))
+                }
+            };
+            if rows >= rows_min {
+                swapped.insert(*key);
+            }
         }
-        renamed
+        swapped
     }
 
     /// Adds the tables that keep their columns, but whose stored rows may not fit the later definitions.
