@@ -23,7 +23,7 @@ use crate::{
         decode::{self, Change, Column, Operation, Value},
         incident::Incident,
         layout::Blanks,
-        note::TableName,
+        note::{DroppedObject, TableName},
     },
     client::MONETARY_LOCALE,
     sql::literal,
@@ -144,6 +144,15 @@ impl Applier {
         for (table, blanks) in tables {
             self.filter.rules.remove_limit(table);
             self.tolerated.insert(table.key(), blanks.clone());
+        }
+    }
+
+    /// Skips the changes to the tables that took the names of these dropped ones. Call this after [`Self::select`].
+    pub fn skip_successors(&mut self, drops: &[DroppedObject]) {
+        for object in drops {
+            if let Some(lsn) = object.replaced_at {
+                self.filter.rules.end_at_limit(&object.table, lsn);
+            }
         }
     }
 

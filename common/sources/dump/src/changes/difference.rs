@@ -43,6 +43,7 @@ impl Affected<'_> {
             table: before.name(),
             with_schema: column.is_none() && !later.schemas.contains(&before.schema_oid),
             column,
+            replaced_at: None,
         };
         match remaining.get(&before.oid) {
             None => vec![object(None)],

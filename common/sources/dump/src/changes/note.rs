@@ -167,6 +167,9 @@ pub struct DroppedObject {
     /// Whether the table's schema was dropped too.
     #[serde(default)]
     pub with_schema: bool,
+    /// The end of the commit that gave the table's name to another table, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_at: Option<u64>,
 }
 
 /// What a copy contains.

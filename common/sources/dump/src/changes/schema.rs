@@ -27,6 +27,7 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
         'bytes', greatest(0, relpages::int8 + coalesce((SELECT relpages FROM pg_class WHERE oid = c.reltoastrelid), 0))
             * current_setting('block_size')::int8,
         'rows', greatest(0, reltuples::int8, pg_stat_get_live_tuples(c.oid)),
+        'named_by', (SELECT t.xmin::text::int8 FROM pg_type t WHERE t.oid = reltype AND age(t.xmin) <= age(n.xmin)),
         'storage', concat_ws(' ', relpersistence, reltoastrelid, relreplident, indkey, (SELECT p.indkey FROM pg_index p WHERE p.indrelid = c.oid AND p.indisprimary)),
         'constraints', concat(ARRAY(SELECT indexrelid FROM pg_index u WHERE u.indrelid = c.oid AND u.indisvalid ORDER BY 1),
             ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND convalidated AND contype <> 'f' ORDER BY 1)),
@@ -90,6 +91,9 @@ pub(super) struct Table {
     /// An estimate of its number of rows; zero if that is unknown.
     #[serde(default)]
     pub rows: u64,
+    /// The transaction that created or last renamed it, unless its schema may have been renamed later.
+    #[serde(default)]
+    pub named_by: Option<u32>,
     /// Its persistence, TOAST table, replica identity and primary key.
     pub storage: String,
     /// Identifies its indexes and its constraints other than foreign keys.

@@ -96,3 +96,15 @@ fn a_swap_with_a_nearly_empty_table_is_a_drop() {
     );
     assert_eq!(protected.incidents(&[]).pop().unwrap()["kind"], "drop-table");
 }
+
+#[test]
+fn a_table_that_was_created_again_and_seeded_gets_its_rows_back() {
+    let protected = start("");
+    protected.db.sql(
+        "BEGIN; DROP TABLE users; COMMIT;
+         BEGIN; CREATE TABLE users (id int PRIMARY KEY, name text, visits int DEFAULT 0); COMMIT;
+         INSERT INTO users VALUES (5000, 'n5000')",
+    );
+    let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
+    assert_eq!(protected.db.sql(INTACT), "2701");
+}

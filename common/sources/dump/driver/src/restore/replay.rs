@@ -15,7 +15,7 @@ use holdfast_dump::{
         Base, Item,
         apply::{Applied, Applier, Selection},
         layout::Blanks,
-        note::TableName,
+        note::{DroppedObject, TableName},
     },
     database::{Archive, Replica},
     manifest::{Database, Manifest},
@@ -68,6 +68,8 @@ pub(crate) struct Replay {
     scope: Option<(BTreeSet<TableName>, bool)>,
     /// For an undo: the argument of [`Applier::tolerate`].
     pub tolerated: BTreeMap<TableName, Blanks>,
+    /// For an undo: the argument of [`Applier::skip_successors`].
+    pub drops: Vec<DroppedObject>,
     /// `None` until the changes have been applied.
     applied: RefCell<Option<Applied>>,
 }
@@ -124,6 +126,7 @@ impl Replay {
             selection,
             scope: None,
             tolerated: BTreeMap::new(),
+            drops: Vec::new(),
             applied: RefCell::default(),
         })
     }
@@ -207,6 +210,7 @@ impl Replay {
             let mut applier = Applier::new(&replica.rows, &replica.keys, omitted, replica.lacks_extension)?;
             applier.select(selection);
             applier.tolerate(&self.tolerated);
+            applier.skip_successors(&self.drops);
             if let Some((tables, _)) = &self.scope {
                 applier.restrict(tables);
             }

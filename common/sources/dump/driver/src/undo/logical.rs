@@ -201,6 +201,7 @@ impl Task {
         let definitions = incident.definitions(base, replay.selection().definitions_offset());
         replay.restrict(incident.tables.clone(), has_drops);
         replay.tolerated.clone_from(&definitions.tolerated);
+        replay.drops.clone_from(&incident.drops);
         let stale = replay.selection().sources().stale.iter();
         let skipped = stale
             .map(|(table, stale)| (table, &stale.reason))

@@ -112,6 +112,14 @@ impl Rules {
         }
     }
 
+    /// Skips the changes from the table's limit on instead of halting it, if that limit is the commit at `lsn`.
+    pub fn end_at_limit(&mut self, table: &TableName, lsn: u64) {
+        let rule = self.of(table);
+        if let Some(limit) = rule.limit.filter(|limit| limit.lsn == Some(lsn)) {
+            rule.stale_from = Some(limit.offset.min(rule.stale_from.unwrap_or(u64::MAX)));
+        }
+    }
+
     pub fn remove_limit(&mut self, table: &TableName) {
         self.of(table).limit = None;
     }

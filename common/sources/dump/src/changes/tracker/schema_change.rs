@@ -79,7 +79,12 @@ impl Tracker {
         let mut drops = BTreeMap::<u64, (Commit, Vec<DroppedObject>)>::new();
         let swapped = self.swapped(&earlier, schema, &difference);
         for (_, affected) in difference.iter().filter(|(key, _)| !swapped.contains(*key)) {
-            let objects = affected.dropped(&remaining, schema);
+            let mut objects = affected.dropped(&remaining, schema);
+            if let Some(table) = objects.first_mut().filter(|object| object.column.is_none()) {
+                let named_by = affected.after.and_then(|successor| successor.named_by);
+                let naming = first_of(affected).filter(|commit| Some(commit.xid) == named_by);
+                table.replaced_at = naming.map(|commit| commit.lsn);
+            }
             let Some(first) = objects.first() else { continue };
             let last_xid = self
                 .tables
