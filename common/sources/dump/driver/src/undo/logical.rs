@@ -4,7 +4,7 @@
 use super::{
     Live, Undo,
     advice::Advice,
-    search::qualified,
+    search::{check_recurring, qualified},
     setting::Setting,
     stream_search::{self, Found, job},
     target::connect,
@@ -104,6 +104,7 @@ pub(super) async fn prepare(
         (report.selected, report.base) = (None, None);
         return Ok((report, None));
     }
+    check_recurring(found.selected.incident.is_recurring, order)?;
     let id = found.id_of(found.selected.edges.0.0);
     let database = &found.database;
     let advice = Advice::new(setting.source, id, &setting.into, database);

@@ -152,13 +152,7 @@ impl Prepared {
                 work: None,
             });
         }
-        if is_recurring && !order.recurring {
-            return Err(Fault::new(
-                ErrorKind::Conflict,
-                "the event is a run of a recurring job, so it is probably no accident",
-            )
-            .with_hint("to undo it anyway, repeat the command with --recurring"));
-        }
+        search::check_recurring(is_recurring, order)?;
         target.foreign = found.selected.foreign;
         let request = Request {
             target,

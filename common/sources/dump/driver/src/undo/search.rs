@@ -208,6 +208,18 @@ impl Rest {
     }
 }
 
+/// Refuses the run of a recurring job, unless the order confirms it.
+pub(super) fn check_recurring(is_recurring: bool, order: &Order) -> Result<(), Fault> {
+    if is_recurring && !order.recurring {
+        return Err(Fault::new(
+            ErrorKind::Conflict,
+            "the event is a run of a recurring job, so it is probably no accident",
+        )
+        .with_hint("to undo it anyway, repeat the command with --recurring"));
+    }
+    Ok(())
+}
+
 /// The name of a table with its schema.
 pub(super) fn qualified(name: &str) -> String {
     if name.contains('.') {

@@ -9,6 +9,7 @@ use crate::{
     restore::{Dump, base_of, millis, read_stream},
 };
 use holdfast_core::{ErrorKind, Fault, StreamPosition, UnixMillis};
+use holdfast_driver_postgres::events::add_summary;
 use holdfast_dump::{
     DumpError,
     changes::{
@@ -24,7 +25,7 @@ use holdfast_job::{
 use holdfast_postgres::{LogicalScan, Lsn, Selected, Selection};
 use holdfast_restore::{
     BlobOpener, RestoreOptions, Result, Snapshot, StreamReader,
-    events::{Listing, Undos},
+    events::{Listing, Query, Undos},
     restorer::RestoreJob,
 };
 use std::{
@@ -259,6 +260,10 @@ fn search_from(
     }
     let mut listing = Listing::default();
     listing.add_undos(undos);
+    let named = selection.events.iter().chain(&selection.included);
+    let named = Vec::from_iter(named.map(|mark| id_at(start.stream, *mark)));
+    selected.incident.is_recurring =
+        !named.is_empty() && has_run_of_job(job, streams, &base, listing.clone(), &named)?;
     let database = Dump::read(job)?.manifest.databases.pop();
     Ok(database.map(|database| Found {
         snapshot: job.snapshot.clone(),
@@ -268,5 +273,38 @@ fn search_from(
         selected,
         selection,
         listing,
+    }))
+}
+
+/// Whether one of these events is a run of a recurring job, among the incidents that follow a dump. `listing` has the undos.
+fn has_run_of_job(
+    job: &mut RestoreJob<'_>,
+    streams: &StreamReader,
+    base: &StoredBase,
+    mut listing: Listing,
+    events: &[EventId],
+) -> Result<bool> {
+    let start = base.base.position;
+    let mut tally = Tally::new(Some(base), LogicalScan::listing(None, None));
+    read_stream(job, streams, start, |offset, item| {
+        tally.push(offset, &item).map(|()| false)
+    })?;
+    tally.scan.finish();
+    for summary in tally.scan.take_summaries() {
+        add_summary(&mut listing, summary, String::new(), |mark| {
+            id_at(start.stream, mark)
+        });
+    }
+    let entries = listing.entries(&Query {
+        since: 0,
+        until: UnixMillis::MAX,
+        threshold: None,
+        deadline: None,
+    });
+    let mut runs = entries.iter().filter(|entry| entry.job.is_some());
+    Ok(runs.any(|run| {
+        events
+            .iter()
+            .any(|id| run.event.id == *id || run.members.contains(id))
     }))
 }
