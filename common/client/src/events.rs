@@ -44,10 +44,6 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     let opener = Opener::new(cluster).await?;
     let newest = open_newest(&opener, source, &rows).await?;
     let backup = Backup::find(&newest).await?;
-    if filter.table.is_some() && backup.is_none() {
-        return Err(invalid("--table applies only to physical backups of PostgreSQL"));
-    }
-    let mut findings = Findings::new(query).with_filter(filter);
     let events = match newest.root().sealed.source_kind() {
         None => backup.is_none().then_some(Events::Files),
         Some(kind) => Some(events_of(kind.as_str()).ok_or_else(|| {
@@ -55,6 +51,12 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
                 .with_hint(format!("compare snapshots with holdfastctl diff {source}"))
         })?),
     };
+    let has_tables =
+        backup.is_some() || matches!(events, Some(Events::Stream(search)) if search.has_tables());
+    if filter.table.is_some() && !has_tables {
+        return Err(invalid("--table applies only to PostgreSQL"));
+    }
+    let mut findings = Findings::new(query).with_filter(filter);
     if matches!(events, Some(Events::Files)) {
         let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
         name_deleted(cluster, source, &mut findings).await?;

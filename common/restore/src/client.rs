@@ -180,6 +180,11 @@ pub trait StreamEvents: Sync {
         findings: Findings,
     ) -> crate::Result<Findings>;
 
+    /// Whether the search can be narrowed to a table.
+    fn has_tables(&self) -> bool {
+        false
+    }
+
     /// The time of the event that begins at `position`; `None` if there is none.
     async fn time_at(
         &self,

@@ -44,6 +44,10 @@ impl StreamEvents for Driver {
         reader.blocking(scan).await
     }
 
+    fn has_tables(&self) -> bool {
+        true
+    }
+
     async fn time_at(&self, streams: &StreamReader, position: StreamPosition) -> Result<Option<UnixMillis>> {
         Ok(commit_at(streams, position).await?.map(|(_, time)| time))
     }

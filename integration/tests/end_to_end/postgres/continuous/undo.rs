@@ -108,3 +108,12 @@ fn a_table_that_was_created_again_and_seeded_gets_its_rows_back() {
     let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
     assert_eq!(protected.db.sql(INTACT), "2701");
 }
+
+#[test]
+fn events_are_narrowed_to_a_table_and_its_columns() {
+    let protected = start("CREATE TABLE notes (id int PRIMARY KEY)");
+    protected.db.sql("ALTER TABLE users DROP visits");
+    for (table, count) in [("users", 1), ("public.users", 1), ("notes", 0)] {
+        assert_eq!(protected.incidents(&["--table", table]).len(), count, "{table}");
+    }
+}

@@ -80,8 +80,18 @@ fn is_of_table(change: &holdfast_postgres::Damage, table: &str) -> bool {
         is_quoted ^= letter == '"';
         letter == '.' && !is_quoted
     });
-    let parts: Vec<_> = parts.take(3).collect();
+    let mut parts: Vec<_> = parts.collect();
+    if matches!(change.kind, DamageKind::DropColumn | DamageKind::ChangeType) {
+        parts.pop();
+    }
     let wanted = table.replace('"', "");
+    // A logical stream has one database, which its names omit.
+    if parts.len() == 2
+        && let Some((database, _)) = table.split_once('.')
+        && table.matches('.').count() > 1
+    {
+        parts.insert(0, database);
+    }
     parts.len() > 1
         && (0..parts.len()).any(|first| {
             parts[first..]
