@@ -48,6 +48,8 @@ pub struct Incident {
     pub(crate) fingerprint: String,
     /// The tables that any of the transactions truncated.
     pub(super) truncated: BTreeSet<TableName>,
+    /// The tables into which the selected transactions inserted.
+    inserted: BTreeSet<TableName>,
     /// The changes of definitions from the base to that `Vouch`, with the offsets of their notes.
     changed: Vec<(u64, ChangedTable)>,
 }
@@ -101,7 +103,8 @@ impl Incident {
                 continue;
             }
             let both = found.layouts.get(table).zip(layout.as_ref());
-            match both.and_then(|(earlier, later)| earlier.blanks_until(later)) {
+            match both.and_then(|(earlier, later)| earlier.blanks_until(later, self.inserted.contains(table)))
+            {
                 Some(blanks) => found
                     .tolerated
                     .entry(table.clone())
@@ -124,6 +127,7 @@ struct Open {
     xid: u32,
     tables: BTreeSet<TableName>,
     truncated: BTreeSet<TableName>,
+    inserted: BTreeSet<TableName>,
     skipped: BTreeMap<TableName, SkipReason>,
     drops: Vec<DroppedObject>,
 }
@@ -170,6 +174,7 @@ impl IncidentSearch {
                 let tables = head.tables.iter().map(TableName::of);
                 match head.operation {
                     Operation::Truncate => self.open.truncated.extend(tables),
+                    Operation::Insert => self.open.inserted.extend(tables),
                     _ => self.open.tables.extend(tables),
                 }
             }
@@ -223,6 +228,7 @@ impl IncidentSearch {
             xid,
             tables,
             truncated,
+            inserted,
             skipped,
             drops,
         } = std::mem::take(&mut self.open);
@@ -250,9 +256,15 @@ impl IncidentSearch {
             ));
         }
         if is_selected {
-            self.found
-                .tables
-                .extend(tables.iter().chain(&truncated).chain(skipped.keys()).cloned());
+            self.found.tables.extend(
+                tables
+                    .iter()
+                    .chain(&truncated)
+                    .chain(&inserted)
+                    .chain(skipped.keys())
+                    .cloned(),
+            );
+            self.found.inserted.extend(inserted);
         }
         self.found.transactions.push(transaction);
         self.found.truncated.extend(truncated);

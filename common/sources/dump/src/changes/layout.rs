@@ -55,12 +55,13 @@ impl Layout {
     }
 
     /// Returns the blanks of `later` if the changes up to it can be replayed with this layout, because no name means
-    /// another column. Without a TOAST table, only the replay can detect a rewrite, which needs a key.
-    pub(super) fn blanks_until<'l>(&self, later: &'l Self) -> Option<&'l Blanks> {
+    /// another column. Without a TOAST table, a rewrite looks like insertions. The replay detects it by its repeated
+    /// keys, but it may also have changed them, so the incident's own insertions cannot be trusted.
+    pub(super) fn blanks_until<'l>(&self, later: &'l Self, has_insertions: bool) -> Option<&'l Blanks> {
         let keeps_rows = if self.toast.is_some() {
             self.toast == later.toast
         } else {
-            self.has_key
+            self.has_key && !has_insertions
         };
         let reuses_name = later.columns.iter().any(|(number, name)| {
             self.columns
@@ -105,9 +106,19 @@ mod tests {
     #[test]
     fn an_added_column_is_replayed_but_a_reused_name_or_a_rewrite_is_not() {
         let earlier = layout(7, &[(1, "id"), (2, "price")]);
-        let is_replayed = |later: Layout| earlier.blanks_until(&later).is_some();
+        let is_replayed = |later: Layout| earlier.blanks_until(&later, true).is_some();
         assert!(is_replayed(layout(7, &[(1, "id"), (2, "price"), (3, "cents")])));
         assert!(!is_replayed(layout(7, &[(1, "id"), (3, "price")])));
         assert!(!is_replayed(layout(8, &[(1, "id"), (2, "price")])));
+    }
+
+    #[test]
+    fn insertions_into_a_table_without_toast_may_be_a_rewrite() {
+        let table = Layout {
+            has_key: true,
+            ..layout(0, &[(1, "id")])
+        };
+        assert!(table.blanks_until(&table, false).is_some());
+        assert!(table.blanks_until(&table, true).is_none());
     }
 }
