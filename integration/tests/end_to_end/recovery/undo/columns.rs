@@ -39,7 +39,7 @@ fn a_loop_is_reverted_without_the_updates_of_the_application() {
         shop.sql("SELECT name, sum(price) FROM users GROUP BY 1"),
         "Name|3300"
     );
-    assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
+    assert!(shop.events(&["--all"])[0]["partly_undone_at"].is_string());
 }
 
 #[test]
