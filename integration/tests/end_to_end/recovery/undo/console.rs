@@ -78,5 +78,8 @@ fn an_incident_is_previewed_and_undone_once() {
     );
     let _ = console.post(&format!("{address}/start"), &[]).expect(409);
     shop.world.archive_all();
-    assert_eq!(undo_links(&console), Vec::<String>::new());
+    // The conflict remains, so the event can still be undone.
+    let page = console.get(&format!("/source?source={SOURCE}&events=1"));
+    let _ = page.shows(&["partly undone"]);
+    assert_eq!(undo_links(&console), links);
 }
