@@ -69,7 +69,8 @@ impl History for Job<'_> {
     }
 
     async fn base_before(&self, position: StreamPosition) -> Result<(Snapshot, StreamReader)> {
-        let (streams, mut index) = (self.surviving.journal.streams(), 0);
+        let streams = self.surviving.journal.streams();
+        let mut index = 0;
         let precedes = |start| start <= position && streams.span_at(start) == streams.span_at(position);
         while let Some(snapshot) = self.next(&mut index).await? {
             let start = holdfast_drivers::position_of(&snapshot).await?;

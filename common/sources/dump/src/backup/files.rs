@@ -71,7 +71,7 @@ impl Files {
     /// As [`Self::find_change`], after a dump that left no connection for the check.
     pub fn find_change_late(&self, client: &Client, database: &Database) -> Result<Option<DumpError>> {
         self.find_change(client, database).or_else(|_| {
-            thread::sleep(RETRY_PAUSE);
+            thread::park_timeout(RETRY_PAUSE);
             self.find_change(client, database)
         })
     }

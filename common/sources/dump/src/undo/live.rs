@@ -386,7 +386,8 @@ impl Changes {
             "COPY undo_changes (tab, identity, is_disputed, old_place, old, new_place, new_xmin, new) FROM STDIN (ENCODING {});",
             literal(&self.encoding)
         )?;
-        let (mut changes, prefix) = (read::open(&part.path)?, format!("{number}\t"));
+        let mut changes = read::open(&part.path)?;
+        let prefix = format!("{number}\t");
         while let Some(change) = Change::read(&mut changes)? {
             if is_wanted(&change) {
                 script.write_all(prefix.as_bytes())?;

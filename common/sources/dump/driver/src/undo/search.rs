@@ -363,16 +363,17 @@ pub(super) struct Description<'d> {
 
 impl Description<'_> {
     pub fn report(&self, source: &SourceRef, order: &Order, into: &str) -> Report {
-        let (selected, mut report) = (self.selected, Report::default());
-        report.selected = Some(self.extent(selected.edges, selected.incident.transactions));
-        report.left_out = selected
-            .left_out
-            .iter()
-            .take(LEFT_OUT_MAX)
-            .filter_map(|others| self.omitted(others, source, order, into))
-            .collect();
-        report.end = Some((self.id_of)(selected.edges.1.0));
-        report.base = Some(self.snapshot.root().clear.snapshot);
+        let selected = self.selected;
+        let left_out = selected.left_out.iter().take(LEFT_OUT_MAX);
+        let mut report = Report {
+            selected: Some(self.extent(selected.edges, selected.incident.transactions)),
+            left_out: left_out
+                .filter_map(|others| self.omitted(others, source, order, into))
+                .collect(),
+            end: Some((self.id_of)(selected.edges.1.0)),
+            base: Some(self.snapshot.root().clear.snapshot),
+            ..Report::default()
+        };
         report.outcome.notes = self.notes.to_vec();
         let unlisted: usize = selected
             .left_out

@@ -158,7 +158,8 @@ async fn search(setting: &Setting<'_>, order: &Order, selection: Selection) -> R
         let reader = snapshot.reader().clone();
         let streams = setting.journal.streams();
         let cancel = Arc::clone(&setting.cancel);
-        let (order, selection) = (order.clone(), selection.clone());
+        let order = order.clone();
+        let selection = selection.clone();
         let found = reader.blocking(move |opener| {
             search_from(
                 &mut job(snapshot, opener, PathBuf::new(), cancel),
