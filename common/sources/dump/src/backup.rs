@@ -20,7 +20,7 @@ use crate::{
     selection::{self, RELATIONS, Relation},
     watch,
 };
-use files::Files;
+use files::{Files, is_refusal};
 use holdfast_core::{Code, ErrorKind, HasKind as _, count_of};
 use holdfast_job::gap::{Cause, Gap};
 use omissions::Omissions;
@@ -514,14 +514,17 @@ impl Plan {
             // `pg_dump` writes nothing before it has locked all tables.
             let mut output = BufReader::new(output);
             if !output.fill_buf()?.is_empty() {
-                check = files.find_change(client, database).ok();
+                check = match files.find_change(client, database) {
+                    Err(error) if is_refusal(&error) => None,
+                    result => Some(result.unwrap_or_else(Some)),
+                };
             }
             match &check {
                 Some(Some(error)) => Err(error.clone()),
                 _ => store.file(&database.path(), &mut output),
             }
         });
-        // A change takes precedence over the error with which the stopped `pg_dump` exits.
+        // The result of the check takes precedence over the error with which the stopped `pg_dump` exits.
         let change = match check {
             None if stored.is_ok() => files.find_change_late(client, database)?,
             _ => check.flatten(),

@@ -6,11 +6,11 @@ use crate::{
     manifest::Database,
     sql::{literal, quoted},
 };
-use holdfast_core::Code;
+use holdfast_core::{Code, ErrorKind, HasKind as _};
 use serde::Deserialize;
 use std::{collections::HashMap, thread, time::Duration};
 
-/// The pause before a failed check is repeated, in which the server frees the connections of the dump.
+/// The pause before a refused check is repeated, in which the server frees the connections of the dump.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Lists the tables whose rows `pg_dump` can read, as [`Table`]. It takes no lock on them.
 const TABLES: &str = "SELECT coalesce(jsonb_agg(t), '[]') FROM (
@@ -70,9 +70,17 @@ impl Files {
 
     /// As [`Self::find_change`], after a dump that left no connection for the check.
     pub fn find_change_late(&self, client: &Client, database: &Database) -> Result<Option<DumpError>> {
-        self.find_change(client, database).or_else(|_| {
-            thread::park_timeout(RETRY_PAUSE);
-            self.find_change(client, database)
-        })
+        match self.find_change(client, database) {
+            Err(error) if is_refusal(&error) => {
+                thread::park_timeout(RETRY_PAUSE);
+                self.find_change(client, database)
+            }
+            result => result,
+        }
     }
+}
+
+/// Whether a check failed because the server was unavailable, as it is when it has no free connection.
+pub(super) fn is_refusal(error: &DumpError) -> bool {
+    error.kind() == ErrorKind::Unavailable
 }
