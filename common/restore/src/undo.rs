@@ -34,3 +34,8 @@ pub fn log_phase(phase: &str, started: Instant) {
     let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     tracing::debug!(target: "holdfast::phase", phase, elapsed_ms);
 }
+
+/// The usual name of the file that lists the conflicts of an event's undo.
+pub fn conflicts_name(event: impl std::fmt::Display) -> String {
+    format!("undo-{event}.jsonl")
+}

@@ -26,7 +26,10 @@ use holdfast_restore::{
     Journal, Snapshot, StreamReader,
     client::Events,
     events::{Filter, Findings, HISTORY_MS, Query, findings::finished_at},
-    undo::driver::{Backups, History, Request},
+    undo::{
+        conflicts_name,
+        driver::{Backups, History, Request},
+    },
 };
 use std::{
     path::{Path, PathBuf},
@@ -90,6 +93,12 @@ pub(crate) fn scratch_root(config: &Config) -> PathBuf {
         .scratch
         .clone()
         .unwrap_or_else(|| default_scratch(&config.state_dir))
+}
+
+/// Makes `link` a second name of `file`.
+fn replace_link(file: &Path, link: &Path) -> Result<()> {
+    remove_file(link)?;
+    std::fs::hard_link(file, link).map_err(fault::io_at("create", link))
 }
 
 impl<'j> Job<'j> {
@@ -182,6 +191,7 @@ impl<'j> Job<'j> {
                 .to_string();
         }
         let mut conflicts = dir.join(format!("conflicts-{id}.jsonl"));
+        let for_retry = order.events.first().map(|event| dir.join(conflicts_name(event)));
         let root = scratch_root(&self.context.config);
         let scratch = blocking(move || Scratch::make(&root, id)).await?;
         let result = self
@@ -195,9 +205,13 @@ impl<'j> Job<'j> {
             // The file of a committed undo is kept. Any other is replaced by the next attempt.
             if !report.outcome.is_committed {
                 let last = dir.join("conflicts.jsonl");
-                remove_file(&last)?;
-                std::fs::hard_link(&conflicts, &last).map_err(fault::io_at("create", &last))?;
+                replace_link(&conflicts, &last)?;
                 remove_file(&std::mem::replace(&mut conflicts, last))?;
+            } else if let Some(link) = for_retry.filter(|_| report.outcome.conflicts() > 0)
+                && let Err(fault) = replace_link(&conflicts, &link)
+            {
+                // `events` and the console advise this name, because they do not know the job.
+                report.outcome.notes.push(fault.message);
             }
             report.conflicts_file = Some(conflicts.display().to_string());
         }

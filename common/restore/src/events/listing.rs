@@ -98,6 +98,13 @@ impl Listing {
         self.undos.time_of(id, transactions, 0)
     }
 
+    /// Whether the undo of an incident has skipped conflicts, which only a retry undoes.
+    pub fn has_conflicts(&self, entry: &Entry) -> bool {
+        let id = entry.event.id;
+        let undone_at = self.undos.time_of(id, entry.transactions, entry.ended_at);
+        undone_at.is_some() && self.undos.partial_time_of(id, undone_at, |_| false).is_some()
+    }
+
     /// Sets the time at which an incident was undone, completely or partly.
     pub(super) fn mark_undone(&self, entry: &mut Entry) {
         let id = entry.event.id;

@@ -1,6 +1,6 @@
 //! `events`: lists likely accidents.
 
-use super::{connect, logs::parse_time_or_age};
+use super::{connect, logs::parse_time_or_age, undo::file_to_retry};
 use crate::{
     cli::EventsArgs,
     output::{self, Format, Row, count_of},
@@ -9,7 +9,10 @@ use holdfast_core::{Result, SourceRef, UnixMillis, fault::invalid, message, shel
 use holdfast_job::event::EventId;
 use holdfast_restore::events::{Damage, Entry, Event, EventKind, Filter, Findings, Job, Query};
 use serde::Serialize;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 /// Flushes, drops and truncations within this time count as one accident. An older one may be routine, with the data reloaded since.
 const REPEATED_FLUSH_MS: u64 = 10 * 60_000;
@@ -42,6 +45,9 @@ pub(crate) struct EventRow {
     undone_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partly_undone_at: Option<String>,
+    /// Whether an undo has skipped conflicts, so that the rest needs `--retry`.
+    #[serde(skip)]
+    pub(crate) has_conflicts: bool,
     /// Why the state just before it cannot be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) not_recoverable: Option<String>,
@@ -87,6 +93,7 @@ impl EventRow {
             recurring: incident.job.is_some(),
             undone_at: incident.undone_at.and_then(output::time),
             partly_undone_at: incident.partly_undone_at.and_then(output::time),
+            has_conflicts: findings.listing.has_conflicts(incident),
             not_recoverable: findings.why_unrecoverable(event.id).map(str::to_owned),
             discarded: findings.discarded.contains(&event.id),
             restore_command: findings.restore_commands.get(&event.id).cloned(),
@@ -360,6 +367,22 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
         let into = if row.needs_url() { " --into URL" } else { "" };
         let undo = |row: &EventRow| format!("holdfastctl undo {source} {}{into}", row.id);
+        if row.has_conflicts {
+            let file = file_to_retry(row.id);
+            // The file is on the machine that did the work.
+            let into = if Path::new(&file).exists() {
+                " --into URL"
+            } else {
+                into
+            };
+            message!(
+                "note: an undo skipped conflicts, so resolve them first; if it ran with --into and wrote them to \
+                 another file, repeat that command with --retry FILE"
+            );
+            message!("next: holdfastctl undo {source} {} --retry {file}{into}", row.id);
+            message!("or: {restore} --to DIR");
+            return Ok(());
+        }
         let remedy = match row.id {
             // Volumes and buckets have no undo.
             EventId::Files(_) => cluster

@@ -26,10 +26,13 @@ use holdfast_net::trace::in_phase;
 use holdfast_restore::{
     RestoreOptions,
     client::{absolute, temporary_dir},
-    undo::driver::{self, Destination, Request},
+    undo::{
+        conflicts_name,
+        driver::{self, Destination, Request},
+    },
 };
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -247,6 +250,20 @@ fn order_of(args: &UndoArgs) -> Result<Order> {
     Ok(order)
 }
 
+/// The names that the conflicts files of an event get in the working directory, in the order of their use.
+fn default_names(event: String) -> impl Iterator<Item = String> {
+    (1..=DEFAULT_NAMES_MAX).map(move |number| match number {
+        1 => conflicts_name(&event),
+        _ => conflicts_name(format!("{event}-{number}")),
+    })
+}
+
+/// The value for `--retry`: the event's newest conflicts file in the working directory, or else the name on an agent.
+pub(crate) fn file_to_retry(event: EventId) -> String {
+    let existing = default_names(event.to_string()).take_while(|name| Path::new(name).exists());
+    existing.last().unwrap_or_else(|| conflicts_name(event))
+}
+
 /// Chooses an unused path for the conflicts. An earlier file may be the only record of the values that it lists.
 fn conflicts_path(args: &UndoArgs) -> Result<Option<PathBuf>> {
     let event = args
@@ -257,12 +274,7 @@ fn conflicts_path(args: &UndoArgs) -> Result<Option<PathBuf>> {
     let path = match &args.conflicts {
         Some(path) => Some(path.clone()).filter(is_free),
         None if !args.skip_conflicts && args.prefer_old.is_empty() => return Ok(None),
-        None => (1..=DEFAULT_NAMES_MAX)
-            .map(|number| match number {
-                1 => PathBuf::from(format!("undo-{event}.jsonl")),
-                _ => PathBuf::from(format!("undo-{event}-{number}.jsonl")),
-            })
-            .find(is_free),
+        None => default_names(event).map(PathBuf::from).find(is_free),
     };
     let path = path.ok_or_else(|| {
         invalid("the file for the conflicts already exists").with_hint("specify a new file with --conflicts")

@@ -38,6 +38,7 @@ struct Fields {
     skip_conflicts: String,
     republish: String,
     conflicts: String,
+    retry: String,
     skip_tables: String,
     from: String,
     through: String,
@@ -69,6 +70,7 @@ impl Fields {
         command.flag("skip-conflicts", !self.skip_conflicts.is_empty());
         command.flag("republish", !self.republish.is_empty());
         command.option("conflicts", self.conflicts.trim());
+        command.option("retry", self.retry.trim());
         command.flag("lock-tables", !self.lock_tables.is_empty());
         for (option, lines) in [
             ("skip-table", &self.skip_tables),

@@ -1,7 +1,10 @@
 //! Searches a source for likely accidents, for its page, and remembers them for the restore and undo pages.
 
 use super::format;
-use crate::{cluster::Cluster, commands::events::EventRow};
+use crate::{
+    cluster::Cluster,
+    commands::{events::EventRow, undo::file_to_retry},
+};
 use holdfast_core::{Result, SourceRef, UnixMillis, fault::internal};
 use holdfast_job::event::EventId;
 use holdfast_restore::events::Query;
@@ -43,6 +46,8 @@ pub(in crate::console) struct Item {
     pub(in crate::console) target: String,
     pub(in crate::console) at: UnixMillis,
     is_undoable: bool,
+    /// The file that lists the conflicts which an undo has skipped.
+    retry: Option<String>,
     is_recoverable: bool,
     /// The kind, name and size of each damage.
     pub(in crate::console) lines: Vec<[String; 3]>,
@@ -89,6 +94,7 @@ pub(in crate::console) async fn search(
         },
         at: row.millis,
         is_undoable: row.is_undoable() && !row.needs_url(),
+        retry: row.has_conflicts.then(|| file_to_retry(row.id)),
         is_recoverable: row.is_recoverable(),
         lines: row.lines(),
     });

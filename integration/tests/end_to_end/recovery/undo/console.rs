@@ -1,6 +1,6 @@
 //! Undoes an incident in the web console.
 
-use super::Shop;
+use super::{Shop, allow_undo};
 use holdfast_integration::{
     harness::{
         archiving::SOURCE,
@@ -22,6 +22,15 @@ fn undo_links(console: &Console) -> Vec<String> {
     let page = console.get(&format!("/source?source={SOURCE}&events=1"));
     let links = page.shows(&["shop.public.users"]).links().into_iter();
     links.filter(|link| link.contains("/undo?")).collect()
+}
+
+/// Presses the button of a partly undone event, fills in these fields, and confirms the preview.
+fn undo_the_rest(console: &Console, fields: &[(&str, &str)]) {
+    let form = console.get(&undo_links(console)[0]);
+    let (page, _) = settled(console, console.submit(&form, fields));
+    let preview = page.shows(&["Undo preview"]);
+    let (page, _) = settled(console, console.submit(&preview, &[]));
+    let _ = page.shows(&["The event was undone"]);
 }
 
 #[test]
@@ -81,5 +90,52 @@ fn an_incident_is_previewed_and_undone_once() {
     // The conflict remains, so the event can still be undone.
     let page = console.get(&format!("/source?source={SOURCE}&events=1"));
     let _ = page.shows(&["partly undone"]);
-    assert_eq!(undo_links(&console), links);
+    let advice = cluster.ctl(["events", SOURCE]).ok().stderr;
+    let expected = format!("next: holdfastctl undo {SOURCE} {event} --retry undo-{event}.jsonl --into URL\n");
+    assert!(advice.contains(&expected), "{advice}");
+
+    shop.sql("DELETE FROM users WHERE name = 'newcomer' OR id = '<b>8'");
+    undo_the_rest(&console, &[("into", &url)]);
+    assert_eq!(
+        shop.sql("SELECT id, name FROM users WHERE id IN ('<b>7', '<b>8')"),
+        "<b>7|old"
+    );
+}
+
+#[test]
+fn the_rest_of_an_undo_on_an_agent_follows_as_advised() {
+    let mut shop = Shop::start(
+        "CREATE TABLE users (id int PRIMARY KEY, name text);
+         INSERT INTO users SELECT n, 'old' FROM generate_series(1, 1500) n",
+    );
+    let scratch = shop.world.path("scratch");
+    shop.world
+        .reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
+    let event = shop.accident("DELETE FROM users");
+    shop.sql("INSERT INTO users VALUES (1, 'newcomer'), (2, 'newcomer')");
+    let cluster = &shop.world.cluster;
+    allow_undo(cluster, SOURCE, &[]);
+    let _ = cluster
+        .ctl(["undo", SOURCE, &event, "--skip-conflicts", "--yes"])
+        .ok();
+    let first_rows = || shop.sql("SELECT string_agg(id || name, ' ' ORDER BY id) FROM users WHERE id <= 3");
+
+    // The advised command undoes a resolved conflict, and keeps a later deletion.
+    shop.sql("DELETE FROM users WHERE id IN (1, 3)");
+    shop.world.archive_all();
+    let advice = cluster.ctl(["events", SOURCE]).ok().stderr;
+    let command = advice
+        .lines()
+        .find_map(|line| line.strip_prefix("next: holdfastctl "));
+    let words = command.expect(&advice).split(' ');
+    let _ = cluster.ctl(words.chain(["--skip-conflicts", "--yes"])).ok();
+    assert_eq!(first_rows(), "1old 2newcomer");
+
+    // The button undoes only the conflict that is left.
+    shop.sql("DELETE FROM users WHERE id IN (1, 2)");
+    shop.world.archive_all();
+    undo_the_rest(&Console::start(cluster), &[]);
+    assert_eq!(first_rows(), "2old");
+    let events = shop.events(&[]);
+    assert!(events[0]["undone_at"].is_string(), "{events:?}");
 }
