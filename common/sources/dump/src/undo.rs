@@ -14,6 +14,7 @@ mod marker;
 mod merge;
 mod migration;
 mod read;
+mod sample;
 mod schema;
 
 pub use capture::{Capture, Options};

@@ -7,6 +7,7 @@ use super::{
     live::{Changes, Subject},
     merge::{Counts, merge},
     read::{self, Blocks, Places, Selection},
+    sample,
     schema::{Lost, State, stale_view_note},
 };
 use crate::{Client, DumpError, Result};
@@ -73,6 +74,8 @@ struct Tracked {
     is_complete: bool,
     /// Whether it was truncated, recreated or rewritten, so that an old row and a new one may only share their key.
     is_rewritten: bool,
+    /// Some of its rows after the first step that changed it.
+    sample: Option<PathBuf>,
     /// Files of changes in chronological order, each with the number of steps that it combines.
     runs: Vec<(PathBuf, usize)>,
 }
@@ -294,7 +297,7 @@ impl Capture {
                 continue;
             };
             if fs::metadata(&path)?.len() > 0 {
-                subjects.push(Subject {
+                let mut subject = Subject {
                     name: tracked.layout.name,
                     columns: tracked.layout.columns,
                     key: tracked.layout.key,
@@ -305,7 +308,12 @@ impl Capture {
                     is_repeat: self.options.is_repeat || self.options.retry.is_some(),
                     sequences: tracked.sequences,
                     path,
-                });
+                    sample: None,
+                };
+                if let Some(spooled) = &tracked.sample {
+                    subject.sample = Some(sample::without_changes(&subject, spooled)?);
+                }
+                subjects.push(subject);
             }
         }
         Ok(Changes {
@@ -358,12 +366,13 @@ impl Capture {
             sequences,
             is_complete: false,
             is_rewritten: false,
+            sample: None,
             runs: Vec::new(),
         };
         self.tracked.insert(table.name.clone(), tracked);
     }
 
-    /// Spools the rows in `blocks`, or all rows.
+    /// Spools the rows in `blocks`, or all rows. After the first step that changed a table, it also takes a sample.
     fn read_rows(
         &mut self,
         scratch: &Client,
@@ -384,8 +393,17 @@ impl Capture {
             ignored: &self.ignored,
         };
         let path = self.spool.next();
-        (selection.spool(self.replica.as_ref().unwrap_or(scratch), &path))
-            .map_err(|error| error.context(format!("cannot read {}", table.name)))?;
+        let rows = self.replica.as_ref().unwrap_or(scratch);
+        let unreadable = |error: DumpError| error.context(format!("cannot read {}", table.name));
+        selection.spool(rows, &path).map_err(unreadable)?;
+        let lacks_sample = (self.tracked.get(&table.name)).is_some_and(|tracked| tracked.sample.is_none());
+        if after_step.is_some() && lacks_sample && !layout.key.is_empty() {
+            let sample = self.spool.next();
+            selection.spool_sample(rows, &sample).map_err(unreadable)?;
+            if let Some(tracked) = self.tracked.get_mut(&table.name) {
+                tracked.sample = Some(sample);
+            }
+        }
         Ok(path)
     }
 

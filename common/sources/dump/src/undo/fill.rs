@@ -9,15 +9,18 @@ use super::{
     read,
 };
 use crate::{Client, DumpError, Result, sql::literal};
-use holdfast_job::undo::EXAMPLES_MAX;
 use std::{
     fs::File,
     io::{BufRead, BufReader, BufWriter, Write},
+    path::Path,
 };
 
 /// Maximum numbers of rows and of bytes in a batch. A table with at most one batch of rows is filled atomically.
 const BATCH_ROWS: usize = 5000;
 const BATCH_LEN: usize = 16 << 20;
+
+/// Maximum number of passes over a table. A later one fills the rows that were locked.
+const PASSES_MAX: usize = 4;
 
 /// The settings of the batches.
 pub(super) struct Filler<'f> {
@@ -46,33 +49,60 @@ impl<'f> Filler<'f> {
 
     /// Commits the statements that add columns, unless the tables cannot be mapped afterwards. `setup` begins the
     /// transaction. Returns whether the columns exist.
-    pub fn add_columns(&self, setup: &str, statements: &[String]) -> Result<bool> {
-        let script = format!(
-            "{setup}{}SELECT pg_temp.undo_add_columns({}) AS is_added \\gset\n\\if :is_added\n{}COMMIT;\n\\endif\n\\o\nSELECT :'is_added';",
+    pub fn add_columns(&self, setup: &[u8], statements: &[String]) -> Result<bool> {
+        self.commit_if(
+            setup,
+            &format!("undo_add_columns({})", literal(&statements.concat())),
+        )
+    }
+
+    /// Commits one stage of a constraint, unless the rows or the other objects prevent it. Returns whether it did.
+    pub fn add_stage(&self, setup: &[u8], table: &str, statements: &str) -> Result<bool> {
+        self.commit_if(
+            setup,
+            &format!("undo_try({}, {})", literal(table), literal(statements)),
+        )
+    }
+
+    /// Calls a function of `add.sql`, and commits if it returns true.
+    fn commit_if(&self, setup: &[u8], call: &str) -> Result<bool> {
+        let end = format!(
+            "{}SELECT pg_temp.{call} AS is_done \\gset\n\\if :is_done\n{}COMMIT;\n\\endif\n\\o\nSELECT :'is_done';\n",
             include_str!("live/add.sql"),
-            literal(&statements.concat()),
             self.marking
         );
-        Ok(self.target.execute(&script)?.trim_end().ends_with('t'))
+        let output = self
+            .target
+            .psql()?
+            .output(&[setup, end.as_bytes()].concat(), None)?;
+        Ok(output.trim_ascii_end().ends_with(b"t"))
     }
 
     /// Fills the columns, and leaves only the other work in `part`. `setup` also describes that table.
-    pub fn fill(&self, setup: &str, part: &mut Part<'_>) -> Result<()> {
-        let path = part.subject.path.with_extension("unfilled");
-        let mut rest = BufWriter::new(File::create(&path)?);
-        part.filled = self.target.psql()?.run(
+    pub fn fill(&self, setup: &[u8], part: &mut Part<'_>) -> Result<()> {
+        for pass in 0..PASSES_MAX {
+            let path = part.subject.path.with_extension(format!("unfilled{pass}"));
+            let filled = self.fill_once(setup, part, &path)?;
+            part.filled += filled;
+            part.path = path;
+            if filled == 0 || part.path.metadata()?.len() == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of filled rows, and writes the other changes to `path`.
+    fn fill_once(&self, setup: &[u8], part: &Part<'_>, path: &Path) -> Result<u64> {
+        let mut rest = BufWriter::new(File::create(path)?);
+        let filled = self.target.psql()?.run(
             || Ok(()),
             |stdin, stdout| {
                 let mut script = BufWriter::new(stdin);
                 let mut output = BufReader::new(stdout);
-                write!(script, "{setup}{}", include_str!("live/fill.sql"))?;
+                script.write_all(setup)?;
+                script.write_all(include_bytes!("live/fill.sql"))?;
                 let mut changes = read::open(&part.path)?;
-                // The report takes its examples from the rows that remain.
-                for _ in 0..EXAMPLES_MAX {
-                    if let Some(change) = Change::read(&mut changes)? {
-                        change.write(&mut rest)?;
-                    }
-                }
                 let mut filled = 0_u64;
                 loop {
                     let batch = next_batch(&mut changes)?;
@@ -90,8 +120,7 @@ impl<'f> Filler<'f> {
             },
         )?;
         rest.flush()?;
-        part.path = path;
-        Ok(())
+        Ok(filled)
     }
 
     /// Commits one batch. Returns the ascending indexes of the changes that need no further work.

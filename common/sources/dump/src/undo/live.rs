@@ -30,10 +30,11 @@ use std::{
     time::Duration,
 };
 
-const PROGRAM: [&str; 8] = [
+const PROGRAM: [&str; 9] = [
     include_str!("live/begin.sql"),
     include_str!("live/tables.sql"),
     include_str!("live/map.sql"),
+    include_str!("live/conversions.sql"),
     include_str!("live/compare.sql"),
     include_str!("live/choices.sql"),
     include_str!("live/bulk.sql"),
@@ -114,6 +115,9 @@ pub(super) struct Subject {
     pub sequences: Vec<serde_json::Value>,
     #[serde(skip)]
     pub path: PathBuf,
+    /// The file that `sample.rs` writes.
+    #[serde(skip)]
+    pub sample: Option<PathBuf>,
 }
 
 /// The selected changes, and the objects that the target lacks.
@@ -261,7 +265,9 @@ impl Changes {
                 }
                 // Without COMMIT, the end of the input rolls the transaction back.
                 if run.commit && (run.skip_conflicts || outcome.conflicts() == 0) {
-                    if outcome.changed() > 0 || !work.schema.before_rows.is_empty() {
+                    // The user may have resolved all conflicts by hand.
+                    let ends_retries = self.retry.is_some() && outcome.conflicts() == 0;
+                    if outcome.changed() > 0 || !work.schema.before_rows.is_empty() || ends_retries {
                         is_marked = true;
                         for text in self.markers(work, choices, outcome.conflicts() > 0) {
                             writeln!(script, "{}", marker::statement(&text))?;
@@ -309,6 +315,51 @@ impl Changes {
         BTreeSet::from_iter(words.filter(|word| word.parse::<EventId>().is_ok())).into_iter()
     }
 
+    /// Writes the script that begins a transaction, and describes the options and the tables.
+    fn begin(
+        &self,
+        script: &mut impl Write,
+        parts: &[Part<'_>],
+        schema: &Script,
+        run: &Run<'_>,
+        choices: &Choices,
+    ) -> Result<()> {
+        let timeout = run.lock_timeout.as_millis().clamp(1, LOCK_WAIT_MAX.as_millis());
+        let table_wait = (run.lock_timeout / 2).as_millis().clamp(1, i32::MAX as u128);
+        let choices = literal(&serde_json::to_string(choices).map_err(std::io::Error::from)?);
+        writeln!(
+            script,
+            "\\o /dev/null\n{SETTINGS}SET lock_timeout = {timeout};\n{}INSERT INTO undo_options VALUES ({}, {}, {choices}, {table_wait});",
+            PROGRAM.concat(),
+            !run.commit,
+            !schema.before_rows.is_empty()
+        )?;
+        if run.commit {
+            writeln!(script, "SELECT pg_advisory_xact_lock({ADVISORY_LOCK});")?;
+        }
+        for (number, part) in parts.iter().enumerate() {
+            let description = literal(&serde_json::to_string(part).map_err(std::io::Error::from)?);
+            writeln!(
+                script,
+                "INSERT INTO undo_tables VALUES ({number}, {description});"
+            )?;
+            if let Some(oid) = part.subject.oid.filter(|_| run.commit && Filler::accepts(part)) {
+                writeln!(script, "CALL pg_temp.undo_stop_vacuum({oid});")?;
+            }
+            if let Some(path) = &part.subject.sample {
+                let encoding = literal(&self.encoding);
+                writeln!(script, "COPY undo_samples FROM STDIN (ENCODING {encoding});")?;
+                for row in read::open(path)?.split(b'\n') {
+                    write!(script, "{number}\t")?;
+                    script.write_all(&row?)?;
+                    script.write_all(b"\n")?;
+                }
+                script.write_all(b"\\.\n")?;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the script up to the report.
     fn send(
         &self,
@@ -319,7 +370,7 @@ impl Changes {
         choices: &Choices,
     ) -> Result<()> {
         let Work { selection, schema } = work;
-        script.write_all(setup(&selection.parts, schema, run, choices)?.as_bytes())?;
+        self.begin(script, &selection.parts, schema, run, choices)?;
         writeln!(script, "CALL pg_temp.undo_note_existing();")?;
         // As much as possible is copied before any row is locked.
         let mut in_bulk = Vec::new();
@@ -437,30 +488,6 @@ impl Changes {
             Err(_) => Err(DumpError::unavailable("the target did not report the result")),
         }
     }
-}
-
-/// The script that begins a transaction, and describes the options and the tables.
-fn setup(parts: &[Part<'_>], schema: &Script, run: &Run<'_>, choices: &Choices) -> Result<String> {
-    let timeout = run.lock_timeout.as_millis().clamp(1, LOCK_WAIT_MAX.as_millis());
-    let table_wait = (run.lock_timeout / 2).as_millis().clamp(1, i32::MAX as u128);
-    let choices = literal(&serde_json::to_string(choices).map_err(std::io::Error::from)?);
-    let mut script = format!(
-        "\\o /dev/null\n{SETTINGS}SET lock_timeout = {timeout};\n{}INSERT INTO undo_options VALUES ({}, {}, {choices}, {table_wait});\n",
-        PROGRAM.concat(),
-        !run.commit,
-        !schema.before_rows.is_empty()
-    );
-    if run.commit {
-        script += &format!("SELECT pg_advisory_xact_lock({ADVISORY_LOCK});\n");
-    }
-    for (number, part) in parts.iter().enumerate() {
-        let description = serde_json::to_string(part).map_err(std::io::Error::from)?;
-        script += &format!(
-            "INSERT INTO undo_tables VALUES ({number}, {});\n",
-            literal(&description)
-        );
-    }
-    Ok(script)
 }
 
 /// Sends the changes that a conflicts file lists. The null row states that there is such a file.

@@ -31,6 +31,10 @@ const BUFFER_LEN: usize = 256 << 10;
 const LINK_BATCH: usize = 10_000;
 /// The first major version that can scan a range of blocks.
 const RANGE_SCAN_MAJOR: u32 = 14;
+/// The size of a sample: about this many blocks, and at most this many rows, without the values that are larger.
+const SAMPLE_BLOCKS: u32 = 16;
+const SAMPLE_ROWS: usize = 300;
+const SAMPLE_VALUE_LEN: usize = 2000;
 /// A paused standby never releases a lock. Nested loops are used only for reading blocks; elsewhere they could take
 /// quadratic time.
 const SCRATCH_SETTINGS: &str =
@@ -60,17 +64,34 @@ impl Selection<'_> {
         run(scratch, path, |script| Ok(script.write_all(query.as_bytes())?))
     }
 
+    /// Writes some rows of a table with a key to `path`, as insertions.
+    pub fn spool_sample(&self, scratch: &Client, path: &Path) -> Result<()> {
+        let values = self.layout.columns.iter().map(|column| {
+            let value = self.value(&column.name);
+            if self.table.column(&column.name).is_none() || self.layout.key.contains(&column.name) {
+                return value;
+            }
+            let name = identifier(&column.name);
+            format!("CASE WHEN pg_column_size(t.{name}) <= {SAMPLE_VALUE_LEN} THEN {value} END")
+        });
+        let query = format!(
+            "COPY (SELECT {} AS identity, false, NULL, NULL, NULL, NULL, ARRAY[{}]::text[] FROM ONLY {} t \
+             TABLESAMPLE SYSTEM (100.0 * {SAMPLE_BLOCKS} / greatest({}, {SAMPLE_BLOCKS})) REPEATABLE (0) \
+             ORDER BY 1 LIMIT {SAMPLE_ROWS}) TO STDOUT (ENCODING {});\n",
+            self.identity(),
+            list(values),
+            self.table.name,
+            block_count(self.table),
+            literal(self.encoding)
+        );
+        run(scratch, path, |script| Ok(script.write_all(query.as_bytes())?))
+    }
+
     fn query(&self, major: u32) -> String {
-        let (name, encoding) = (&self.table.name, literal(self.encoding));
-        let row = self.row_array(self.layout.columns.iter().map(|column| &column.name));
-        let is_keyless = self.layout.key.is_empty();
-        let key = if is_keyless {
-            row.clone()
-        } else {
-            self.row_array(self.layout.key.iter())
-        };
-        let hash =
-            format!("left(encode(sha256(convert_to({key}::text, {encoding})), 'hex'), 32) COLLATE \"C\"");
+        let name = &self.table.name;
+        let encoding = literal(self.encoding);
+        let row = self.row();
+        let hash = self.identity();
         let select = format!(
             "SELECT {hash} AS identity, t.ctid AS place, t.xmin AS writer, {row} AS fields FROM ONLY {name} t"
         );
@@ -87,7 +108,7 @@ impl Selection<'_> {
                 format!("NOT EXISTS (SELECT FROM unnest('{{{ignored}}}'::tid[]) other WHERE other = place)");
             rows = format!("SELECT * FROM ({rows} OFFSET 0) t WHERE {is_own}");
         }
-        if is_keyless {
+        if self.layout.key.is_empty() {
             // The selected copies of a row get the highest numbers among all its copies in the table, in order of age.
             rows = format!(
                 "WITH selected AS MATERIALIZED ({rows}), totals AS MATERIALIZED (SELECT identity, count(*) FROM \
@@ -131,17 +152,34 @@ impl Selection<'_> {
         )
     }
 
-    /// An array with the output of each column's type. A cast to text can differ from it, and `IS NULL` is true for some
-    /// composite values.
+    /// The hash of the key or, without one, of the row.
+    fn identity(&self) -> String {
+        let key = if self.layout.key.is_empty() {
+            self.row()
+        } else {
+            self.row_array(self.layout.key.iter())
+        };
+        let encoding = literal(self.encoding);
+        format!("left(encode(sha256(convert_to({key}::text, {encoding})), 'hex'), 32) COLLATE \"C\"")
+    }
+
+    fn row(&self) -> String {
+        self.row_array(self.layout.columns.iter().map(|column| &column.name))
+    }
+
     fn row_array<'n>(&self, names: impl Iterator<Item = &'n String>) -> String {
-        let value = |name: &String| match self.table.column(name) {
+        format!("ARRAY[{}]::text[]", list(names.map(|name| self.value(name))))
+    }
+
+    /// The output of a column's type. A cast to text can differ from it, and `IS NULL` is true for some composite values.
+    fn value(&self, name: &str) -> String {
+        match self.table.column(name) {
             Some(_) => format!(
                 "CASE num_nulls(t.{name}) WHEN 0 THEN concat(t.{name}) COLLATE \"C\" END",
                 name = identifier(name)
             ),
             None => literal(self.dropped),
-        };
-        format!("ARRAY[{}]::text[]", list(names.map(value)))
+        }
     }
 }
 

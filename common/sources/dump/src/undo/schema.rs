@@ -4,10 +4,12 @@
 //! created again is treated as the same table, which may have lost columns, constraints and grants.
 
 mod archive;
+mod constraints;
 mod object;
 mod plan;
 mod state;
 
+pub(super) use constraints::Stages;
 pub(super) use object::is_widening;
 pub(super) use state::State;
 
@@ -59,9 +61,11 @@ pub(super) struct Script {
     pub published: Vec<String>,
     /// The statements of `before_rows` that add columns. It is empty if any of them may rewrite its table.
     pub columns: Vec<String>,
+    /// The constraints and indexes of existing tables that can also be created without blocking readers.
+    pub stages: Vec<Stages>,
     /// The existing tables that the statements lock.
     pub locks: BTreeSet<(Lock, String)>,
-    /// The objects that the incident created and that stay, and those that it dropped and that are skipped.
+    /// The objects that the incident created or extended and that stay, and those that it dropped and that are skipped.
     pub remnants: Vec<String>,
     pub notes: Vec<String>,
 }
@@ -180,11 +184,15 @@ impl Lost {
         let plan = Plan::new(&self.before, &self.after, &live, &self.skipped)?;
         let mut script = Script {
             notes: self.notes(&plan, &live),
-            remnants: [self.created(&live), self.omitted(&live)]
-                .concat()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            remnants: [
+                self.created(&live),
+                self.omitted(&live),
+                self.extended_enums(&live),
+            ]
+            .concat()
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
             ..Script::default()
         };
         if plan.steps.is_empty() {
@@ -237,6 +245,11 @@ impl Lost {
             let needed = object.needs.iter().filter_map(|need| live.get(need));
             let tables = needed.filter_map(|need| table_of(&live, need));
             script.locks.extend(tables.map(|table| (lock, table.clone())));
+            let needed = object.needs.iter().filter_map(|need| live.get(need));
+            let mut neighbours = needed.filter(|need| need.key.schema == object.key.schema);
+            script
+                .stages
+                .extend(neighbours.find_map(|table| constraints::stages(object, table)));
         }
         let listed = plan.steps.iter().filter(|step| step.is_listed);
         script.objects = listed.map(|step| step.object.key.to_string()).collect();
@@ -298,6 +311,18 @@ impl Lost {
                 && live.get(key).is_some()
         });
         keys(created)
+    }
+
+    /// The enum types to which the incident added values that the target still has.
+    fn extended_enums(&self, live: &State) -> Vec<&Key> {
+        let extended = self.before.objects.iter().filter(|object| {
+            let is_extended = |state: &State| {
+                (state.get(&object.key))
+                    .is_some_and(|later| !later.equals(object) && object.is_extended_by(later))
+            };
+            object.key.kind == "TYPE" && is_extended(&self.after) && is_extended(live)
+        });
+        keys(extended)
     }
 
     /// The lost objects that are skipped, and that the target lacks.
@@ -375,12 +400,15 @@ impl Script {
         } else {
             "all access waits while a column is added and filled"
         };
+        let access = if is_online {
+            "all access waits for a moment while constraints or settings are added; it waits for the check of a constraint \
+             only if that needs the rest of the undo, or if it is a primary key, an exclusion or a key with options"
+        } else {
+            "all access waits from the recreation of constraints or settings until the commit"
+        };
         let texts = [
             (Lock::Column, column),
-            (
-                Lock::Access,
-                "all access waits from the recreation of constraints or settings until the commit",
-            ),
+            (Lock::Access, access),
             (
                 Lock::Writes,
                 "writes wait from the recreation of indexes, triggers or foreign keys until the commit",

@@ -29,3 +29,14 @@ BEGIN
 EXCEPTION WHEN syntax_error_or_access_rule_violation OR invalid_schema_name OR SQLSTATE 'HF001' THEN
     RETURN false;
 END $$;
+
+-- Runs one stage of a constraint in constraints.rs. Returns false if the rows or the other objects do not allow it yet.
+CREATE FUNCTION pg_temp.undo_try(rel regclass, statements text) RETURNS bool LANGUAGE plpgsql AS $$
+BEGIN
+    CALL pg_temp.undo_stop_vacuum(rel);
+    EXECUTE statements;
+    RETURN true;
+EXCEPTION WHEN data_exception OR integrity_constraint_violation OR syntax_error_or_access_rule_violation
+    OR invalid_schema_name OR object_not_in_prerequisite_state OR feature_not_supported THEN
+    RETURN false;
+END $$;

@@ -1,4 +1,4 @@
--- Finds the tables and columns on the target, and adapts the changes to their types.
+-- Finds the tables and columns on the target.
 
 -- Finds a table and its columns on the target. They are identified by OIDs and column numbers, because a name may
 -- have passed to another one. Only those that the incident dropped, or whose OID is unknown and therefore 0, have just a name.
@@ -9,7 +9,6 @@ DECLARE
     target regclass := coalesce(by_oid, to_regclass(label));
     is_replaced bool := by_oid IS NULL AND (d->>'oid')::oid <> 0;
     problem text;
-    arguments text[];
     lock_timeout text := current_setting('lock_timeout');
     o undo_options := (SELECT u FROM undo_options u);
 BEGIN
@@ -90,73 +89,7 @@ BEGIN
     PERFORM pg_temp.undo_refuse(label, format('the column %I would be the successor of several columns', name))
     FROM undo_columns WHERE tab = this AND number IS NOT NULL GROUP BY name HAVING count(*) > 1;
 
-    -- Within these groups of types, a change of type does not normally convert the values.
-    SELECT string_agg(format('the type of the column %I has changed from %s to %s', name, c->>'type_name', type::regtype), '; ' ORDER BY place),
-        array_agg(ARRAY['--convert', label || '.' || (c->>'name')] ORDER BY place)
-    INTO problem, arguments FROM undo_columns, LATERAL (SELECT d->'columns'->(place - 1)) e (c)
-    WHERE tab = this AND role <> 'ignored' AND type <> (c->>'type_oid')::oid AND NOT d->'converted' ? (c->>'name')
-        AND format_type(type, -1) <> c->>'type_name'
-        AND NOT ARRAY[base, (c->>'type_oid')::oid] <@ '{int2,int4,int8}'::regtype[]::oid[]
-        AND NOT ARRAY[base, (c->>'type_oid')::oid] <@ '{text,varchar}'::regtype[]::oid[];
-    IF problem IS NOT NULL THEN
-        PERFORM pg_temp.undo_refuse(label, problem || '; the undo can cast the earlier values', ARRAY(SELECT unnest(arguments)));
-    END IF;
-    -- A change of type that rewrites the table may have a USING clause. One between integer types always rewrites it.
-    -- Otherwise, the transaction that gave the table or its indexes their files has also altered the column.
-    SELECT string_agg(quote_ident(name), ', ' ORDER BY place), array_agg(ARRAY['--convert', label || '.' || earlier] ORDER BY place)
-    INTO problem, arguments FROM undo_columns JOIN pg_attribute a ON attrelid = by_oid AND attnum = number
-    CROSS JOIN LATERAL (SELECT d->'columns'->(place - 1)->>'name') e (earlier)
-    JOIN jsonb_array_elements(d->'last_columns') l ON l->>'name' = earlier
-    WHERE tab = this AND role IN ('plain', 'stamp') AND (is_key OR d->'changed' ? earlier) AND NOT d->'converted' ? earlier
-        AND (type <> (l->>'type_oid')::oid AND ARRAY[type, (l->>'type_oid')::oid] <@ '{int2,int4,int8}'::regtype[]::oid[]
-            OR pg_relation_filenode(target) <> (d->>'file')::oid AND EXISTS (SELECT FROM pg_class r WHERE r.xmin = a.xmin
-                AND (r.oid = target OR r.oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = target))));
-    IF problem IS NOT NULL THEN
-        PERFORM pg_temp.undo_refuse(label, format('a later migration rewrote the table, and may have converted the values of %s; '
-            'if they have kept their meaning and unit, the undo can use the earlier values', problem), ARRAY(SELECT unnest(arguments)));
-    END IF;
+    PERFORM pg_temp.undo_check_conversions(t, by_oid) FROM undo_tables t WHERE tab = this;
     INSERT INTO undo_notes SELECT format('the earlier values of the column %I of %s are discarded', name, target)
     FROM undo_columns WHERE tab = this AND number IS NULL AND d->'changed' ? name;
-END $$;
-
--- Gives the values of the columns that `--convert` names the text that they have in their current types.
-CREATE FUNCTION pg_temp.undo_convert(t undo_tables) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    c record;
-    template CONSTANT text := 'INSERT INTO pg_temp.undo_cast SELECT id, %1$I[%2$s]::%3$s::%4$s FROM pg_temp.undo_changes WHERE tab = %5$s AND %1$I[%2$s] IS NOT NULL';
-    is_lossy bool;
-BEGIN
-    FOR c IN
-        SELECT place, name, side, format_type(base, -1) AS goal, format_type(base, atttypmod) AS stored, coalesce(y.oid, 'text'::regtype) AS source,
-            y.typcategory IN ('N', 'D') AND y.typcategory = (SELECT typcategory FROM pg_type WHERE oid = base) AS may_round
-        FROM undo_columns JOIN pg_attribute ON attrelid = t.rel AND attnum = number
-        CROSS JOIN LATERAL (SELECT t.description->'columns'->(place - 1)) e (earlier)
-        CROSS JOIN LATERAL (SELECT 'old', earlier UNION ALL
-            SELECT 'new', l FROM jsonb_array_elements(t.description->'last_columns') l WHERE l->'name' = earlier->'name') s (side, version)
-        LEFT JOIN pg_type y ON y.oid = pg_temp.undo_base(to_regtype(version->>'type_name'))
-        WHERE tab = t.tab AND role <> 'ignored' AND t.description->'converted' ? (earlier->>'name')
-    LOOP
-        -- The assignment applies the type's modifier. Unlike a cast, it truncates no string.
-        EXECUTE format('CREATE TEMPORARY TABLE undo_cast (id int8, value %s)', c.stored);
-        BEGIN
-            PERFORM pg_temp.undo_execute(format(template, c.side, c.place, format_type(c.source, -1), c.goal, t.tab), NULL);
-        EXCEPTION WHEN cannot_coerce THEN
-            c.may_round := false;
-            PERFORM pg_temp.undo_execute(format(template, c.side, c.place, 'pg_catalog.text', c.goal, t.tab), NULL);
-        END;
-        ANALYZE undo_cast (id);
-        IF c.may_round AND c.side = 'old' THEN
-            PERFORM pg_temp.undo_execute(format('CREATE TEMPORARY TABLE undo_rounded AS SELECT FROM pg_temp.undo_cast JOIN pg_temp.undo_changes USING (id)
-                WHERE value::%1$s <> old[%2$s]::%1$s LIMIT 1', format_type(c.source, -1), c.place), NULL);
-            EXECUTE 'SELECT EXISTS (TABLE undo_rounded)' INTO is_lossy;
-            DROP TABLE undo_rounded;
-            PERFORM pg_temp.undo_refuse(t.rel::text, format('the type %s of the column %I would round earlier values; first change the type back',
-                c.stored, c.name)) WHERE is_lossy;
-        END IF;
-        EXECUTE format('UPDATE undo_changes c SET %I[%s] = concat(value) FROM undo_cast v WHERE v.id = c.id', c.side, c.place);
-        DROP TABLE undo_cast;
-    END LOOP;
-EXCEPTION WHEN data_exception THEN
-    -- The error would quote the value.
-    PERFORM pg_temp.undo_refuse(t.rel::text, format('an earlier value of the column %I is not a valid %s', c.name, c.stored));
 END $$;

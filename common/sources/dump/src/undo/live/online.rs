@@ -1,12 +1,20 @@
 //! The course of an undo that fills dropped columns in batches.
 
-use super::{Changes, Choices, Run, Work, setup};
-use crate::{Client, DumpError, Result, sql::list, undo::fill::Filler};
+use super::{Changes, Choices, Run, Work};
+use crate::{
+    Client, DumpError, Result,
+    sql::list,
+    undo::{
+        columns::Part,
+        fill::Filler,
+        schema::{Script, Stages},
+    },
+};
 use holdfast_job::undo::Outcome;
 use holdfast_restore::events::Undos;
 
 impl Changes {
-    /// Adds and fills the dropped columns before the transaction, unless a preview finds a reason to stop.
+    /// Adds, fills and constrains the dropped columns before the transaction, unless a preview finds a reason to stop.
     pub(super) fn apply_online(
         &self,
         target: &Client,
@@ -35,7 +43,12 @@ impl Changes {
             &self.encoding,
             self.event_ids(choices).map(Undos::marker_of_part),
         );
-        let start = setup(&work.selection.parts, &work.schema, run, choices)?;
+        let setup = |parts: &[Part<'_>], schema: &Script| -> Result<Vec<u8>> {
+            let mut script = Vec::new();
+            self.begin(&mut script, parts, schema, run, choices)?;
+            Ok(script)
+        };
+        let start = setup(&work.selection.parts, &work.schema)?;
         if !self.with_retries(run, choices, |_| filler.add_columns(&start, &work.schema.columns))? {
             return self.transact(target, &work, run, choices);
         }
@@ -46,10 +59,27 @@ impl Changes {
                 .iter_mut()
                 .filter(|part| Filler::accepts(part))
             {
-                let start = setup(std::slice::from_ref(part), &work.schema, run, choices)?;
+                let start = setup(std::slice::from_ref(part), &work.schema)?;
                 filler.fill(&start, part)?;
             }
             if let Some(lost) = &self.lost {
+                let start = setup(&[], &work.schema)?;
+                let is_filled = |table: &str| {
+                    (work.selection.parts.iter())
+                        .any(|part| Filler::accepts(part) && part.subject.name == table)
+                };
+                for stages in work
+                    .schema
+                    .stages
+                    .iter()
+                    .filter(|stages| is_filled(&stages.table))
+                {
+                    create(stages, |statements| {
+                        self.with_retries(run, choices, |_| {
+                            filler.add_stage(&start, &stages.table, statements)
+                        })
+                    })?;
+                }
                 let rest = lost.script(target, run.lock_timeout)?;
                 work.schema.before_rows = rest.before_rows;
                 work.schema.after_rows = rest.after_rows;
@@ -67,4 +97,15 @@ impl Changes {
         finish(&mut work)
             .map_err(|error| error.context("the dropped columns are back, but the rest of the undo stopped"))
     }
+}
+
+/// Commits the stages of a constraint or an index. If one fails, the object is left to the live transaction.
+fn create(stages: &Stages, commit: impl Fn(&str) -> Result<bool>) -> Result<()> {
+    commit(&stages.cleanup)?;
+    for statements in &stages.statements {
+        if !commit(statements)? {
+            return commit(&stages.cleanup).map(drop);
+        }
+    }
+    Ok(())
 }

@@ -6,6 +6,18 @@ CREATE PROCEDURE pg_temp.undo_note_existing() LANGUAGE sql AS $$
     JOIN pg_attribute ON attrelid IN ((description->>'oid')::oid, to_regclass(description->>'name'))
 $$;
 
+-- Takes the lock of VACUUM, which delays no query. Only a wait that outlasts `deadlock_timeout` cancels an autovacuum.
+CREATE PROCEDURE pg_temp.undo_stop_vacuum(rel oid) LANGUAGE plpgsql AS $$
+DECLARE
+    lock_timeout text := current_setting('lock_timeout');
+BEGIN
+    IF EXISTS (SELECT FROM pg_class WHERE oid = rel AND relkind = 'r') THEN
+        PERFORM set_config('lock_timeout', table_wait_ms::text, true) FROM undo_options;
+        EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', rel::regclass);
+        PERFORM set_config('lock_timeout', lock_timeout, true);
+    END IF;
+END $$;
+
 -- Runs after the changes have been copied, and before lost tables and columns are recreated.
 CREATE PROCEDURE pg_temp.undo_prepare() LANGUAGE plpgsql AS $$
 BEGIN
@@ -242,7 +254,7 @@ CREATE FUNCTION pg_temp.undo_report(examples_max int) RETURNS json LANGUAGE sql 
             ARRAY(SELECT action || ' ' || pg_temp.undo_example(id) FROM groups g, unnest(ids) WITH ORDINALITY u (id, number)
                 WHERE g.tab = t.tab AND action NOT IN ('done', 'conflict') ORDER BY number, action LIMIT examples_max) AS examples,
             ARRAY(SELECT pg_temp.undo_example(id) FROM groups g, unnest(ids) id WHERE g.tab = t.tab AND action = 'conflict') AS conflict_examples
-        FROM undo_tables t JOIN groups USING (tab) GROUP BY t.tab, rel
+        FROM undo_tables t LEFT JOIN groups USING (tab) WHERE count > 0 OR (description->>'filled')::int8 > 0 GROUP BY t.tab, rel
         UNION ALL
         SELECT name, 0, 0, 0, 0, count(*), '{}', (array_agg(reason))[:examples_max] FROM undo_object_conflicts GROUP BY name
     )

@@ -66,7 +66,7 @@ BEGIN
     RETURN coalesce((SELECT pg_temp.undo_base(typbasetype) FROM pg_type WHERE oid = type AND typtype = 'd'), type);
 END $$;
 
--- An SQL expression for the row `t` as an array. It must equal `row_array` in read.rs.
+-- An SQL expression for the row `t` as an array. It must equal `Selection::row` in read.rs.
 CREATE FUNCTION pg_temp.undo_row(int) RETURNS text LANGUAGE sql AS $$
     SELECT format('(ARRAY[%s]::text[] COLLATE "C")', string_agg(CASE WHEN number IS NULL THEN 'NULL'
         ELSE format('CASE num_nulls(t.%1$I) WHEN 0 THEN concat(t.%1$I) COLLATE "C" END', name) END, ', ' ORDER BY place))
