@@ -86,8 +86,8 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     rows.retain(|row| {
         latest::is_base(row) && surviving.has_generation(Generation::of_snapshot(row.sequence))
     });
-    // The search in WAL looks for earlier runs of a job.
-    let history = if backup.is_some() { HISTORY_MS } else { 0 };
+    // The searches in WAL and in logical streams look for earlier runs of a job.
+    let history = if has_tables { HISTORY_MS } else { 0 };
     let period = Query {
         since: query.since.saturating_sub(history),
         ..query

@@ -1,6 +1,9 @@
 //! The parameters and the results of a search for events.
 
-use super::listing::{Entry, Filter, Listing};
+use super::{
+    HISTORY_MS,
+    listing::{Entry, Filter, Listing},
+};
 use crate::{RestoreError, Result, Snapshot};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, exact_time};
 use holdfast_job::event::EventId;
@@ -230,6 +233,25 @@ impl Findings {
         entries
     }
 
+    /// An incident may be the only run of a daily job since `scanned_from`. Returns the search of the previous day if that
+    /// is needed. It takes the listing, which the caller must move back afterwards.
+    pub fn look_back(&mut self, scanned_from: UnixMillis) -> Option<Self> {
+        let mut entries = self.incidents().into_iter();
+        let first = entries.find(|entry| entry.is_destructive && entry.job.is_none())?;
+        let since = first.event.at.saturating_sub(HISTORY_MS);
+        if since >= scanned_from || self.query.since >= self.query.until {
+            return None;
+        }
+        let mut earlier = Self::new(Query {
+            since,
+            until: scanned_from,
+            ..self.query
+        });
+        earlier.listing = std::mem::take(&mut self.listing);
+        earlier.listing.filter.includes_all = false;
+        Some(earlier)
+    }
+
     /// The events, oldest first. In PostgreSQL, each is one transaction.
     pub fn events(&self) -> impl Iterator<Item = &Event> {
         self.events.values()
@@ -316,5 +338,49 @@ pub fn as_omission(error: RestoreError) -> Result<String> {
     match error.kind() {
         ErrorKind::Corrupt | ErrorKind::NotFound => Ok(error.to_string()),
         _ => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::{StreamId, StreamPosition};
+
+    const DAY_MS: u64 = 86_400_000;
+
+    fn add_run(findings: &mut Findings, at: UnixMillis) {
+        let id = EventId::Transaction(StreamPosition {
+            stream: StreamId(1),
+            offset: at,
+        });
+        let damage = Damage {
+            kind: EventKind::Delete,
+            name: "public.sessions".into(),
+            count: Some(5000),
+            bytes: None,
+        };
+        let event = Event::new(id, at, vec![damage], String::new());
+        findings.listing.add_transaction(Entry::of(event), id);
+    }
+
+    #[test]
+    fn a_run_on_the_previous_day_makes_an_incident_a_job() {
+        let since = 3 * DAY_MS - 1000;
+        let mut findings = Findings::new(Query {
+            since,
+            until: 4 * DAY_MS,
+            threshold: None,
+            deadline: None,
+        });
+        assert!(findings.look_back(since).is_none());
+        add_run(&mut findings, 3 * DAY_MS);
+        assert!(findings.look_back(DAY_MS).is_none());
+
+        let mut earlier = findings.look_back(since).unwrap();
+        assert!((earlier.query.since..earlier.query.until).contains(&(2 * DAY_MS)));
+        add_run(&mut earlier, 2 * DAY_MS);
+        findings.listing = earlier.listing;
+        let incidents = findings.incidents();
+        assert!(incidents.len() == 1 && incidents[0].job.is_some());
     }
 }

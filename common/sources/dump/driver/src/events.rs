@@ -38,7 +38,11 @@ impl StreamEvents for Driver {
         let (reader, streams) = (streams.journal().reader().clone(), streams.clone());
         let scan = move |opener: &mut BlobOpener| {
             findings.scope = Some(SCOPE);
-            scan_spans(opener, &streams, &snapshots, &mut findings)?;
+            let scanned_from = scan_spans(opener, &streams, &snapshots, &mut findings)?;
+            if let Some(mut earlier) = findings.look_back(scanned_from) {
+                scan_spans(opener, &streams, &snapshots, &mut earlier)?;
+                findings.listing = earlier.listing;
+            }
             Ok(findings)
         };
         reader.blocking(scan).await
@@ -90,14 +94,15 @@ async fn commit_at(streams: &StreamReader, position: StreamPosition) -> Result<O
     Ok(outcome.ok().and(commit))
 }
 
-/// Scans each span that overlaps the period. `snapshots` are sorted oldest first.
+/// Scans each span that overlaps the period. `snapshots` are sorted oldest first. Returns the time at which it began.
 fn scan_spans(
     opener: &mut BlobOpener,
     streams: &StreamReader,
     snapshots: &[Snapshot],
     findings: &mut Findings,
-) -> Result<()> {
+) -> Result<UnixMillis> {
     let query = findings.query;
+    let mut scanned_from = query.since;
     // For each span, the last base before the period, or else its first base. One suffices, because a replay can run
     // past later ones.
     let mut bases: Vec<Option<StoredBase>> = vec![None; streams.spans().len()];
@@ -144,6 +149,7 @@ fn scan_spans(
                 continue;
             }
         };
+        scanned_from = scanned_from.min(from);
         if let Some((time, reason)) = gap.take() {
             findings.omit_period(time, Some(from), &reason);
         }
@@ -176,7 +182,7 @@ fn scan_spans(
     if let Some((time, reason)) = gap {
         findings.omit_period(time, None, &reason);
     }
-    Ok(())
+    Ok(scanned_from)
 }
 
 /// The search in one span.

@@ -24,7 +24,7 @@ use holdfast_repo::EntryKind;
 use holdfast_restore::{
     BlobOpener, Journal, RestoreError, Result, Snapshot,
     events::{
-        Cache, Findings, HISTORY_MS, Query,
+        Cache, Findings,
         findings::{OVERDUE, as_omission, finished_at},
     },
 };
@@ -65,21 +65,8 @@ async fn scan_wal(
     let wal = Arc::new(Wal { cache, ..wal });
     findings.scope = Some(SCOPE);
     let mut findings = scan_period(journal, &wal, snapshots, findings).await?;
-    // An incident may be the only run of a daily job in the period, so the previous day is searched too.
-    let query = findings.query;
-    let scanned_from = query.split(snapshots).0.last().map_or(0, finished_at);
-    let mut entries = findings.incidents().into_iter();
-    if let Some(first) = entries.find(|entry| entry.is_destructive && entry.job.is_none())
-        && first.event.at.saturating_sub(HISTORY_MS) < scanned_from
-        && query.since < query.until
-    {
-        let mut earlier = Findings::new(Query {
-            since: first.event.at.saturating_sub(HISTORY_MS),
-            until: scanned_from,
-            ..query
-        });
-        std::mem::swap(&mut earlier.listing, &mut findings.listing);
-        earlier.listing.filter.includes_all = false;
+    let scanned_from = findings.query.split(snapshots).0.last().map_or(0, finished_at);
+    if let Some(earlier) = findings.look_back(scanned_from) {
         findings.listing = scan_period(journal, &wal, snapshots, earlier).await?.listing;
     }
     Ok(findings)
