@@ -156,8 +156,8 @@ impl Applier {
         }
     }
 
-    /// Hashes of the rows of these `tables` that a change affects. A table that has no unique key, or that is truncated
-    /// during the incident, counts as one row.
+    /// Hashes of the rows of these `tables` that a change affects. A table counts as one row if its replica identity is
+    /// not the unique key by which the undo compares its rows, or if it is truncated during the incident.
     pub fn rows_of(
         &self,
         text: &[u8],
@@ -172,7 +172,7 @@ impl Applier {
             let Some(table) = self.tables.get(&key).filter(|_| tables.contains(&name)) else {
                 continue;
             };
-            if !table.is_unique || incident.truncated.contains(&name) {
+            if !table.is_unique || table.has_other_key || incident.truncated.contains(&name) {
                 hashes.push(hasher.hash_one(&key));
                 continue;
             }

@@ -31,6 +31,8 @@ pub(super) struct Table {
     pub has_key: bool,
     /// Whether the key is unique.
     pub is_unique: bool,
+    /// Whether an undo may identify its rows by other columns, whose old values the stream lacks.
+    pub has_other_key: bool,
     pub columns: Vec<Column>,
     /// The index in `columns` for each name.
     pub positions: HashMap<Vec<u8>, usize>,
@@ -73,7 +75,16 @@ pub(super) fn describe(client: &Client, omitted: &[String]) -> Result<Tables> {
     let mut tables = Tables::new();
     for row in connection.query(query.as_bytes())? {
         let Some((
-            [schema, name, quoted, is_skipped, is_filtered, is_unique, is_full],
+            [
+                schema,
+                name,
+                quoted,
+                is_skipped,
+                is_filtered,
+                is_unique,
+                is_full,
+                has_other_key,
+            ],
             [
                 column,
                 quoted_column,
@@ -94,6 +105,7 @@ pub(super) fn describe(client: &Client, omitted: &[String]) -> Result<Tables> {
             is_filtered: is_filtered == b"t",
             has_key: is_unique == b"t" || is_full == b"t",
             is_unique: is_unique == b"t",
+            has_other_key: has_other_key == b"t",
             columns: Vec::new(),
             positions: HashMap::new(),
             is_indexed: false,
