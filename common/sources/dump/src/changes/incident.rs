@@ -38,6 +38,11 @@ pub struct Incident {
     pub tables: BTreeSet<TableName>,
     /// The tables with a change by any of the transactions that is not stored.
     pub skipped: BTreeMap<TableName, SkipReason>,
+    /// The tables that the selected ones may have changed while those were not streamed.
+    pub omitted: BTreeSet<TableName>,
+    /// What was created, altered or dropped in its windows or the one before, and may belong to the same migration. The
+    /// stream names only tables, so it cannot show that all of that is gone again.
+    pub remnants: BTreeSet<String>,
     /// The dropped tables and columns.
     pub drops: Vec<DroppedObject>,
     /// Whether the selection also has other transactions than these drops.
@@ -129,6 +134,7 @@ struct Open {
     truncated: BTreeSet<TableName>,
     inserted: BTreeSet<TableName>,
     skipped: BTreeMap<TableName, SkipReason>,
+    omitted: BTreeSet<TableName>,
     drops: Vec<DroppedObject>,
 }
 
@@ -143,6 +149,10 @@ pub struct IncidentSearch {
     /// The drops of the current window, and those of the windows with a selected one.
     window: Vec<(Transaction, Vec<DroppedObject>)>,
     drops: Vec<(Transaction, Vec<DroppedObject>)>,
+    /// The offsets of the last two `Vouch` entries before the first selected commit.
+    vouches: [u64; 2],
+    /// The offset of the last note on changed definitions.
+    redefined_at: u64,
     found: Incident,
 }
 
@@ -179,8 +189,12 @@ impl IncidentSearch {
                 }
             }
             Item::Note(Note::Skipped { table, reason }) => _ = self.open.skipped.insert(table, reason),
+            Item::Note(Note::Omitted(table)) => _ = self.open.omitted.insert(table),
             Item::Note(Note::Dropped(objects)) => self.open.drops = objects,
-            Item::Note(Note::Changed { tables, .. }) => {
+            Item::Note(Note::Changed { fingerprint, tables }) => {
+                if fingerprint != self.found.fingerprint {
+                    self.redefined_at = offset;
+                }
                 self.found
                     .changed
                     .extend(tables.into_iter().map(|table| (offset, table)));
@@ -188,6 +202,9 @@ impl IncidentSearch {
             Item::Entry(Entry::Commit { lsn, time_us }) => self.commit(offset, lsn, time_us)?,
             Item::Entry(Entry::Vouch { fingerprint, .. }) => {
                 self.end_window();
+                if self.found.transactions.is_empty() {
+                    self.vouches = [self.vouches[1], offset];
+                }
                 self.found.is_vouched = is_past;
                 self.found.fingerprint = fingerprint.into();
             }
@@ -200,6 +217,9 @@ impl IncidentSearch {
     pub fn finish(mut self) -> Incident {
         // The range may have ended with the drop.
         self.end_window();
+        if self.drops.is_empty() {
+            self.add_schema_changes();
+        }
         let mut found = self.found;
         if !self.drops.is_empty() {
             found.is_mixed |= found
@@ -222,6 +242,30 @@ impl IncidentSearch {
         found
     }
 
+    /// Adds what the changes of the schema around the selected transactions mean for them.
+    fn add_schema_changes(&mut self) {
+        let [previous_window, first_window] = self.vouches;
+        if self.redefined_at <= previous_window {
+            return;
+        }
+        let found = &mut self.found;
+        for (offset, changed) in found
+            .changed
+            .iter()
+            .filter(|(offset, _)| *offset > previous_window)
+        {
+            found.remnants.insert(changed.table.quoted().to_owned());
+            // Version 0.4.0 recorded neither layouts nor omitted changes, so this name may be a new one.
+            let is_unrecorded = changed.needs_copy && changed.layout.is_none();
+            if is_unrecorded && *offset > first_window && !found.tables.contains(&changed.table) {
+                found.omitted.insert(changed.table.clone());
+            }
+        }
+        if found.remnants.is_empty() {
+            found.remnants.insert("the schema".into());
+        }
+    }
+
     fn commit(&mut self, commit: u64, lsn: u64, time_us: i64) -> Result<()> {
         let Open {
             begin,
@@ -230,6 +274,7 @@ impl IncidentSearch {
             truncated,
             inserted,
             skipped,
+            omitted,
             drops,
         } = std::mem::take(&mut self.open);
         let is_selected = self.commits.contains(&commit);
@@ -265,6 +310,7 @@ impl IncidentSearch {
                     .cloned(),
             );
             self.found.inserted.extend(inserted);
+            self.found.omitted.extend(omitted);
         }
         self.found.transactions.push(transaction);
         self.found.truncated.extend(truncated);
@@ -278,5 +324,96 @@ impl IncidentSearch {
             self.found.is_mixed |= !self.drops.is_empty();
             self.drops.extend(window);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BEGIN: Item<'static> = Item::Entry(Entry::Begin { xid: 1 });
+    const SELECTED_LSN: u64 = 20;
+
+    fn name(table: &str) -> TableName {
+        TableName::from_key(format!("public\0{table}").as_bytes())
+    }
+
+    fn commit(lsn: u64) -> Item<'static> {
+        Item::Entry(Entry::Commit { lsn, time_us: 0 })
+    }
+
+    fn vouch(fingerprint: &'static str) -> Item<'static> {
+        Item::Entry(Entry::Vouch {
+            lsn: 0,
+            time_us: 0,
+            fingerprint,
+        })
+    }
+
+    fn changed(tables: &[&str], layout: Option<Layout>) -> Item<'static> {
+        let tables = tables.iter().map(|table| ChangedTable {
+            table: name(table),
+            needs_copy: true,
+            since_lsn: None,
+            layout: layout.clone(),
+        });
+        Item::Note(Note::Changed {
+            fingerprint: "new".into(),
+            tables: tables.collect(),
+        })
+    }
+
+    fn search(items: &[Item<'static>]) -> Incident {
+        let selected = items
+            .iter()
+            .position(|item| *item == commit(SELECTED_LSN))
+            .unwrap();
+        let mut search = IncidentSearch::new([selected as u64].into());
+        for (offset, item) in (0..).zip(items) {
+            search.push(offset, item.clone()).unwrap();
+        }
+        search.finish()
+    }
+
+    #[test]
+    fn only_the_omitted_tables_of_selected_transactions_count() {
+        let omitted = |table: &str| Item::Note(Note::Omitted(name(table)));
+        let incident = search(&[
+            BEGIN,
+            omitted("other"),
+            commit(10),
+            BEGIN,
+            omitted("own"),
+            commit(SELECTED_LSN),
+            vouch("old"),
+        ]);
+        assert_eq!(Vec::from_iter(incident.omitted), [name("own")]);
+    }
+
+    #[test]
+    fn a_changed_table_may_be_omitted_in_a_stream_without_layouts() {
+        for (layout, count) in [(None, 1), (Some(Layout::default()), 0)] {
+            let incident = search(&[
+                vouch("old"),
+                BEGIN,
+                commit(SELECTED_LSN),
+                changed(&["t"], layout),
+                vouch("new"),
+            ]);
+            assert_eq!(incident.omitted.len(), count);
+        }
+    }
+
+    #[test]
+    fn a_schema_change_in_the_same_or_the_previous_window_is_a_remnant() {
+        let remnants = |tables: &[&str], vouches: usize| {
+            let mut items = vec![vouch("old"), changed(tables, Some(Layout::default()))];
+            items.extend(vec![vouch("new"); vouches]);
+            items.extend([BEGIN, commit(SELECTED_LSN), vouch("new")]);
+            Vec::from_iter(search(&items).remnants)
+        };
+        assert_eq!(remnants(&["t"], 0), ["public.t"]);
+        assert_eq!(remnants(&[], 1), ["the schema"]);
+        assert!(remnants(&["t"], 2).is_empty());
     }
 }

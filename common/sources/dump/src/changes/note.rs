@@ -35,6 +35,9 @@ pub enum Note {
         /// Why the change is not stored.
         reason: SkipReason,
     },
+    /// The open transaction changed a table that is not streamed under this name, because it is excluded, new, renamed or
+    /// was unlogged. A restore does not need those changes, but an undo does. Version 0.4.0 does not record this.
+    Omitted(TableName),
     /// The open transaction dropped these objects. It has no changes, and repeats an earlier commit of its window.
     Dropped(Vec<DroppedObject>),
     /// The open transaction is an undo, and this is one of its markers.

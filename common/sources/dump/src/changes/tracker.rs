@@ -11,7 +11,7 @@ use super::{
     backlog::Backlog,
     decode::{self, Message, Operation},
     files::{FILES_QUERY, File, Files},
-    note::{CopyOrder, Note, SkipReason},
+    note::{CopyOrder, Note, SkipReason, TableName},
     range::End,
     schema::{FINGERPRINT_QUERY, Schema},
     window::{Commit, Window, rows_after},
@@ -19,7 +19,7 @@ use super::{
 use holdfast_core::UnixMillis;
 use serde::Deserialize;
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
@@ -105,8 +105,15 @@ struct Transaction {
     has_output: bool,
     /// The positions in the schema of the tables whose changes were skipped.
     skipped: BTreeMap<usize, SkipReason>,
-    /// The key of the last unknown table that it changed.
-    last_unknown: Vec<u8>,
+    /// The keys of the tables that it changed, and that are not streamed.
+    omitted: BTreeSet<Vec<u8>>,
+}
+
+impl Transaction {
+    /// Returns whether this is its first omitted change to the table.
+    fn omit(&mut self, key: &[u8]) -> bool {
+        !self.omitted.contains(key) && self.omitted.insert(key.to_vec())
+    }
 }
 
 /// A table of the current schema.
@@ -207,7 +214,7 @@ impl Tracker {
                 self.open = Some(open);
             }
             (Ok(Message::Commit { xid, time_us }), Some(open)) if xid == open.xid => {
-                self.commit(&open, lsn, time_us);
+                self.commit(&open, lsn, time_us)?;
                 return Ok(self.marker.take().map(|(number, time)| Marker {
                     number,
                     lsn,
@@ -355,10 +362,15 @@ impl Tracker {
                 Operation::Insert | Operation::Truncate => true,
             };
             if table.is_ignored {
-                continue;
+                // This alone does not store the transaction, because such a table is often excluded for its traffic.
+                if table.has_rows {
+                    open.omit(&self.key);
+                }
             } else if table.is_unlogged {
                 // The plugin prints only the changes of logged tables, so the schema has changed.
                 self.window.has_unknown_table = true;
+                open.omit(&self.key);
+                self.begin(open);
             } else if !is_complete {
                 self.skip(open, index, SkipReason::TooLarge)?;
             } else if !identifies_row {
@@ -382,10 +394,10 @@ impl Tracker {
     /// Handles a change to the table in `self.key`. If that still exists at the next `Vouch`, it is copied then.
     fn note_unknown_table(&mut self, open: &mut Transaction) -> Result<(), End> {
         self.window.has_unknown_table = true;
-        if open.last_unknown == self.key {
+        if !open.omit(&self.key) {
             return Ok(());
         }
-        open.last_unknown.clone_from(&self.key);
+        self.begin(open);
         // The fingerprint misses a schema that is renamed and renamed back.
         let split = |key: &[u8]| key.iter().position(|byte| *byte == 0).unwrap_or(0);
         let (schema, name) = self.key.split_at(split(&self.key));
@@ -416,7 +428,7 @@ impl Tracker {
         self.note(&Note::Skipped { table, reason })
     }
 
-    fn commit(&mut self, open: &Transaction, lsn: u64, time_us: i64) {
+    fn commit(&mut self, open: &Transaction, lsn: u64, time_us: i64) -> Result<(), End> {
         let (xid, is_empty) = (open.xid, !open.has_output);
         self.window.push(Commit {
             lsn,
@@ -430,15 +442,19 @@ impl Tracker {
                 .note_skip(&self.schema.tables[*index].name(), *reason, lsn);
         }
         if open.is_stored {
+            for key in &open.omitted {
+                self.note(&Note::Omitted(TableName::from_key(key)))?;
+            }
             self.encoder.push(&Entry::Commit { lsn, time_us });
         }
         if self.probe.as_ref().is_some_and(|probe| probe.visible.sees(xid)) {
-            return;
+            return Ok(());
         }
         if self.unseen.len() == UNSEEN_MAX {
             self.unseen.drain(..UNSEEN_MAX / 2);
         }
         self.unseen.push(xid);
+        Ok(())
     }
 }
 

@@ -78,6 +78,55 @@ fn a_skipped_table_follows_in_a_second_undo() {
 }
 
 #[test]
+fn a_renamed_table_and_the_record_of_its_migration_each_need_a_decision() {
+    let protected = start(
+        "CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1);
+         CREATE TABLE schema_migrations (version int PRIMARY KEY)",
+    );
+    let db = &protected.db;
+    db.sql(
+        "BEGIN; ALTER TABLE notes RENAME TO memos; DELETE FROM memos; UPDATE users SET name = 'lost';
+         INSERT INTO schema_migrations VALUES (1); COMMIT",
+    );
+    let id = newest(&protected);
+    let undo = |more: &[&str]| protected.undo(&id, &[&["--yes"], more].concat());
+    let unsupported = ErrorKind::Unsupported.exit_code().into();
+    assert_reports(undo(&[]), unsupported, "--skip-table public.memos");
+    assert_reports(
+        undo(&["--skip-table=memos"]),
+        unsupported,
+        "record of a migration",
+    );
+    assert_eq!(db.sql(INTACT), "0");
+    let _ = undo(&["--skip-table=memos", "--skip-table=schema_migrations"]).ok();
+    assert_eq!(
+        db.sql(&format!("SELECT ({INTACT}), (TABLE schema_migrations)")),
+        "2700|1"
+    );
+}
+
+#[test]
+fn a_primary_key_that_is_reused_under_another_replica_identity_is_a_conflict() {
+    let protected = start(
+        "ALTER TABLE users ADD code int UNIQUE; UPDATE users SET code = id;
+         ALTER TABLE users ALTER code SET NOT NULL, REPLICA IDENTITY USING INDEX users_code_key",
+    );
+    protected.db.sql(
+        "BEGIN; DELETE FROM users WHERE id <= 1000; COMMIT;
+         BEGIN; INSERT INTO users VALUES (7, 'later', 0, 5000); COMMIT;
+         BEGIN; DELETE FROM users WHERE id BETWEEN 1001 AND 2000; COMMIT;
+         BEGIN; DELETE FROM users WHERE id > 2000; COMMIT",
+    );
+    let conflict = ErrorKind::Conflict.exit_code().into();
+    assert_reports(
+        protected.undo(&newest(&protected), &["--yes"]),
+        conflict,
+        "1 conflict",
+    );
+    assert_eq!(protected.db.sql("SELECT name FROM users"), "later");
+}
+
+#[test]
 fn a_table_swap_is_no_event() {
     let protected = start("");
     protected.db.sql(

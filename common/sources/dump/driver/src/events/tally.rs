@@ -84,7 +84,7 @@ impl Tally {
             Item::Note(Note::Undone(marker)) if self.markers.len() < MARKERS_MAX => {
                 self.markers.push(marker.clone())
             }
-            Item::Note(Note::Skipped { table, .. }) => {
+            Item::Note(Note::Skipped { table, .. } | Note::Omitted(table)) => {
                 _ = self.table(table.quoted().as_bytes(), || table.clone())
             }
             Item::Note(Note::Changed { .. }) => self.scan.push_schema_change(mark_at(offset)),

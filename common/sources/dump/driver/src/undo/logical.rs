@@ -43,6 +43,8 @@ use std::{
 const DROP_NOTE: &str = "the result is unverified, because drops are inferred from two checks of the schema; it covers all \
     tables and columns that were dropped between those, but no other change of their transactions";
 const REDEFINED: &str = "its definition changed around that time, so its earlier rows cannot be determined";
+const OMITTED: &str = "the stream lacks the incident's changes to it, because it is excluded, or was created, renamed or \
+    moved around that time";
 
 /// A connection to the live database of an event.
 pub(super) struct Target {
@@ -162,6 +164,7 @@ impl Task {
         let Some((first, last)) = incident.transactions.first().zip(incident.transactions.last()) else {
             return Err(RestoreError::Invalid("the incident has no transactions"));
         };
+        let capture_options = self.capture_options()?;
         let has_drops = !incident.drops.is_empty();
         let dir = Workspace::create(&self.temporary_dir)?;
         let job = &mut job(
@@ -224,7 +227,7 @@ impl Task {
             !inexact.contains_key(table) && !skip_tables.iter().any(|name| name == table.quoted())
         });
 
-        let mut capture = Capture::new(&dir.spool(), self.options.clone())?;
+        let mut capture = Capture::new(&dir.spool(), capture_options)?;
         let changes = replay.run_with_applier(job, source, |job, replica, mut applier| {
             applier.restrict(&tables);
             let whole = first.begin..last.commit;
@@ -260,6 +263,22 @@ impl Task {
             notes: Vec::from_iter(has_drops.then(|| DROP_NOTE.to_owned())),
             _dir: dir,
         })
+    }
+
+    /// Fails unless every omitted table is skipped. The result does not name them, because the scratch server may lack them.
+    fn capture_options(&self) -> holdfast_dump::Result<Options> {
+        let incident = &self.found.incident;
+        let mut options = self.options.clone();
+        for table in &incident.omitted {
+            let is_named = |name: &String| qualified(name) == table.quoted();
+            if !options.skip_tables.iter().any(is_named) {
+                return Err(DumpError::unsupported(format!("{}: {OMITTED}", table.quoted())));
+            }
+            if !incident.tables.contains(table) {
+                options.skip_tables.retain(|name| !is_named(name));
+            }
+        }
+        Ok(options)
     }
 
     /// Divides the incident where its changes to `tables` alternate with those of other transactions.

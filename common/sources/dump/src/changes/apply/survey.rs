@@ -317,7 +317,7 @@ impl<'b> Survey<'b> {
                 .ok_or_else(corrupt)?
                 .skips
                 .push((table, reason)),
-            Note::Undone(_) => {}
+            Note::Undone(_) | Note::Omitted(_) => {}
             Note::Dropped(_) => self.open.as_mut().ok_or_else(corrupt)?.is_drop = true,
         }
         Ok(())

@@ -73,6 +73,7 @@ fn stored(tracker: &mut Tracker) -> Vec<String> {
                 Item::Entry(Entry::Commit { lsn, .. }) => format!("commit {lsn}"),
                 Item::Entry(Entry::Vouch { lsn, .. }) => format!("vouch {lsn}"),
                 Item::Note(Note::Skipped { table, reason }) => format!("skipped {} {reason:?}", table.quoted),
+                Item::Note(Note::Omitted(table)) => format!("omitted {}", table.quoted),
                 Item::Note(Note::Undone(id)) => format!("undone {id}"),
                 Item::Note(Note::Dropped(objects)) => {
                     format!(
@@ -120,7 +121,7 @@ fn a_change_is_stored_or_ignored_or_noted_as_skipped() {
         ),
         (
             "table public.excluded_, public.keyed: TRUNCATE: (no-flags)",
-            is_stored,
+            Some("table public.excluded_, public.keyed: TRUNCATE: (no-flags)|omitted public.excluded_"),
         ),
         ("table public.excluded_: DELETE: (no-tuple-data)", is_ignored),
         ("table public.excluded_: INSERT: v[text]:'...", is_ignored),
@@ -146,10 +147,16 @@ fn a_change_is_stored_or_ignored_or_noted_as_skipped() {
         ),
         (
             "table renamed.keyed: INSERT: id[integer]:1",
-            Some("skipped keyed Unknown"),
+            Some("skipped keyed Unknown|omitted renamed.keyed"),
         ),
-        ("table public.new: INSERT: id[integer]:1", is_ignored),
-        ("table public.unlogged: INSERT: id[integer]:1", is_ignored),
+        (
+            "table public.new: INSERT: id[integer]:1",
+            Some("omitted public.new"),
+        ),
+        (
+            "table public.unlogged: INSERT: id[integer]:1",
+            Some("omitted public.unlogged"),
+        ),
     ] {
         let mut tracker = tracker();
         commit(&mut tracker, 7, &[text]).unwrap();
