@@ -323,6 +323,7 @@ impl Capture {
             subjects,
             lost,
             notes: Vec::from_iter(self.notes),
+            remnants: Vec::new(),
             is_replayed: false,
         })
     }

@@ -78,6 +78,8 @@ pub struct Changes {
     pub(super) retry: Option<PathBuf>,
     pub(super) subjects: Vec<Subject>,
     pub(super) lost: Option<Lost>,
+    /// The schema changes around a replayed incident, which `lost` does not describe.
+    pub(super) remnants: Vec<String>,
     pub(super) notes: Vec<String>,
     /// Whether they come from a logical stream, and not from WAL.
     pub(super) is_replayed: bool,
@@ -181,8 +183,11 @@ impl Changes {
         if !choices.columns.is_empty() {
             selection.is_partial |= !schema.before_rows.is_empty();
             schema = Script::default();
-        } else if let Some(lost) = &self.lost {
-            lost.check_conversions(&choices.converted)?;
+        } else {
+            if let Some(lost) = &self.lost {
+                lost.check_conversions(&choices.converted)?;
+            }
+            schema.remnants.extend_from_slice(&self.remnants);
             migration::check(&selection.parts, &schema.remnants, &choices.remove_from)?;
         }
         if !run.republish {

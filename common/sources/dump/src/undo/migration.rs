@@ -39,8 +39,8 @@ pub(super) fn check(parts: &[Part<'_>], remnants: &[String], remove_from: &[Stri
     };
     let message = format!(
         "the undo would remove what may be the record of a migration from {}, but leave its change of {first}{others}, so \
-         nothing was changed. To undo all of it, first drop the objects that it created. If that is not its record, name \
-         the table with --remove-from. Otherwise, keep the record",
+         nothing was changed. To undo all of it, first drop the objects that it created. If they are gone, or if that is \
+         not its record, name the table with --remove-from. Otherwise, keep the record",
         tables.join(", ")
     );
     let arguments = tables.iter().flat_map(|table| ["--skip-table", *table]);

@@ -106,6 +106,7 @@ impl Capture {
         let oids = oids(replica)?;
         let mut changes = self.finish()?;
         changes.is_replayed = true;
+        changes.remnants.extend(incident.remnants.iter().cloned());
         changes.lost.iter_mut().for_each(|lost| lost.forget_identities());
         let by_oid =
             |(name, layout): (TableName, Layout)| Some((*oids.get(&hex::encode(name.key()))?, layout));
