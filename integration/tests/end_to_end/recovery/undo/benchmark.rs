@@ -1,4 +1,4 @@
-//! Compares `undo` with a restore by pgBackRest, and measures its cost for the live server.
+//! Compares `undo` with a restore by pgBackRest, and measures its cost for the live server and its readers.
 
 use crate::postgres::instant::median;
 use holdfast_integration::{
@@ -20,11 +20,35 @@ const PEER_SETTINGS: [(&str, &str); 3] = [
     ("repo1-cipher-type=aes-256-cbc\nrepo1-cipher-pass=bench\n", ""),
     ("compress-type=zst", "compress-type=lz4"),
 ];
+/// The rows of the table whose column is dropped. `HOLDFAST_BENCH_ROWS` overrides it.
+const COLUMN_ROWS: u64 = 5_000_000;
+const READERS: i64 = 2;
+/// Reads random rows until `finished` has a row, and then records its longest query.
+const READER: &str =
+    "DO $$ DECLARE started timestamptz; longest interval := '0'; queries int8 := 0; wanted int;
+    last int := (SELECT max(id) FROM users); BEGIN
+    WHILE NOT EXISTS (TABLE finished) LOOP
+        wanted := 1 + floor(random() * last);
+        started := clock_timestamp();
+        PERFORM name FROM users WHERE id = wanted;
+        ASSERT found;
+        COMMIT;
+        longest := greatest(longest, clock_timestamp() - started);
+        queries := queries + 1;
+        PERFORM pg_sleep(0.01);
+    END LOOP;
+    INSERT INTO delays VALUES (longest, queries);
+END $$";
+/// A checksum of the rows of `users`, and the definitions that depend on its column `phone`.
+const USERS_STATE: &str = "SELECT count(*), sum(hashtextextended(ROW(id, name, phone)::text, 0)) FROM users;
+    SELECT attnotnull FROM pg_attribute WHERE attrelid = 'users'::regclass AND attname = 'phone';
+    SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = 'users'::regclass ORDER BY 1;
+    SELECT pg_get_indexdef(indexrelid), indisvalid FROM pg_index WHERE indrelid = 'users'::regclass ORDER BY 1";
 
 #[test]
 #[ignore = "a benchmark"]
 fn benchmark_undo_against_pgbackrest() {
-    let world = load();
+    let world = load(fill_for_pgbench);
     let server = &world.server;
     let peer = back_up(&world);
     let size = server.number("SELECT pg_database_size('postgres')") as f64 / 1e9;
@@ -131,12 +155,63 @@ fn benchmark_undo_costs() {
     );
 }
 
+#[test]
+#[ignore = "a benchmark"]
+fn benchmark_undo_of_a_dropped_column() {
+    let rows = env::var("HOLDFAST_BENCH_ROWS").map_or(COLUMN_ROWS, |rows| rows.parse().unwrap());
+    let world = load(|server| {
+        server.execute(&format!(
+            "CREATE TABLE users (id int, name text, phone text NOT NULL CHECK (phone LIKE '+%'));
+             INSERT INTO users SELECT n, md5(n::text), '+' || n * 7919::int8 % 1000000007 FROM generate_series(1, {rows}) n;
+             ALTER TABLE users ADD PRIMARY KEY (id); CREATE INDEX ON users (phone);
+             CREATE TABLE finished (at timestamptz); CREATE TABLE delays (longest interval, queries int8)"
+        ));
+        server.execute("VACUUM ANALYZE users");
+    });
+    let server = &world.server;
+    let original = server.query(USERS_STATE);
+    let _ = world.cluster.backup(SOURCE).ok();
+    let (event, _) = cause(&world, "ALTER TABLE users DROP phone");
+
+    let readers = Vec::from_iter((0..READERS).map(|_| {
+        let mut psql = server.client("psql");
+        psql.env("PGAPPNAME", "reader").args(["-Xc", READER]);
+        Process::start("reader", psql, None)
+    }));
+    wait::until("the readers to start", || {
+        let active =
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'reader' AND state = 'active'";
+        (server.number(active) == READERS).then_some(())
+    });
+    let cost = measure_undo(&world, &event, &[]);
+    server.execute("INSERT INTO finished VALUES (now())");
+    for reader in &readers {
+        let status = wait::until("a reader to exit", || reader.exited());
+        assert!(status.success(), "{}", reader.tail(20));
+    }
+    println!(
+        "a dropped column of {rows} rows: undo {:.1} s; longest of {} reads {} s; holdfastctl {} MiB",
+        cost.wall_s,
+        server.query("SELECT sum(queries) FROM delays"),
+        server.query("SELECT round(extract(epoch FROM max(longest)), 3) FROM delays"),
+        cost.peak_rss["holdfastctl"] >> 20
+    );
+    assert_eq!(server.query(USERS_STATE), original);
+}
+
 /// Loads the data without WAL, which would otherwise be archived.
-fn load() -> Archiving {
+fn load(fill: impl FnOnce(&Server)) -> Archiving {
     let base = Server::base();
     let mut server = Server::init(base.path(), "main");
     server.configure("wal_level = minimal\nmax_wal_senders = 0\nmaintenance_work_mem = 1GB");
     server.start();
+    fill(&server);
+    server.stop();
+    let settings = "wal_level = replica\nmax_wal_senders = 5\nautovacuum = off\nmaintenance_work_mem = 64MB";
+    Archiving::start_on(Cluster::start(), base, server, settings, "")
+}
+
+fn fill_for_pgbench(server: &Server) {
     let scale = env::var("HOLDFAST_BENCH_SCALE").unwrap_or_else(|_| SCALE.into());
     let mut command = server.client("pgbench");
     command.args(["--initialize", "--quiet", "--init-steps=dtgp", "--scale", &scale]);
@@ -148,9 +223,6 @@ fn load() -> Archiving {
         ));
     }
     server.execute("VACUUM ANALYZE small, large");
-    server.stop();
-    let settings = "wal_level = replica\nmax_wal_senders = 5\nautovacuum = off\nmaintenance_work_mem = 64MB";
-    Archiving::start_on(Cluster::start(), base, server, settings, "")
 }
 
 /// Takes a backup with each tool. Afterwards both archive the WAL.
@@ -188,6 +260,12 @@ fn cause(world: &Archiving, accident: &str) -> (String, String) {
 
 /// Returns the seconds, and the sum of the peak memory in MiB of the command and its children other than the server.
 fn undo(world: &Archiving, event: &str) -> (f64, u64) {
+    let cost = measure_undo(world, event, &["--again"]);
+    (cost.wall_s, cost.peak_rss.values().sum::<u64>() >> 20)
+}
+
+/// Runs `undo`. The peak memory omits the scratch server.
+fn measure_undo(world: &Archiving, event: &str, options: &[&str]) -> measure::Cost {
     let mut command = world.cluster.command(&world.cluster.binaries().ctl());
     command.args([
         "undo",
@@ -196,15 +274,15 @@ fn undo(world: &Archiving, event: &str) -> (f64, u64) {
         "--into",
         &world.server.connection(),
         "--yes",
-        "--again",
     ]);
+    command.args(options);
     rustix::fs::sync();
     let mut cost = measure::run("undo", command, &[]).unwrap();
     // The other names belong to children that were sampled before they started their programs.
     cost.peak_rss
         .retain(|name, _| ["holdfastctl", "psql", "pg_dump", "pg_restore"].contains(&name.as_str()));
     println!("{:?}", cost.peak_rss);
-    (cost.wall_s, cost.peak_rss.values().sum::<u64>() >> 20)
+    cost
 }
 
 /// Returns the seconds until a restored server has recovered to just before the transaction, and answers a query.
