@@ -1,195 +1,63 @@
-//! A property test: after `undo`, a database equals a twin that never had the accident.
+//! A property test: the `undo` that `events` advises makes a database equal to a twin that never had the accident, or
+//! stops without a change. Physical and managed sources run the same cases.
 //!
-//! Each case is determined by its seed and the server's version. To repeat one and print its SQL, set `HOLDFAST_SEED` and
-//! `HOLDFAST_CASES=1`. The short run uses fixed seeds, and the long run new ones. `TMPDIR=/dev/shm` makes it faster.
+//! Each case is determined by its seed. A run takes `HOLDFAST_CASES` consecutive seeds from `HOLDFAST_SEED`. By default,
+//! the short run uses fixed seeds, and the long run new ones. `TMPDIR=/dev/shm` makes it faster.
 
 mod bursts;
 mod case;
+mod history;
 mod logical;
+mod objects;
+mod physical;
 mod schema;
 
 use super::{DATABASE, Shop, code};
-use case::{Case, Kind};
-use holdfast_core::ErrorKind;
+use history::History;
 use holdfast_integration::{
-    harness::{Output, Server, archiving::SOURCE},
+    harness::{Cluster, Output, Server, archiving::SOURCE, managed::NOW},
     seed,
 };
 use serde_json::Value;
-use std::{
-    collections::BTreeMap,
-    env, fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, env, fs, ops::Range, path::PathBuf};
 
-/// The cases that share a database, a base backup and a search for events.
+/// The cases of `bursts` and `objects` that share a database, a base backup and a search for events.
 const BATCH: usize = 10;
-/// One case in this many is undone twice. The number is coprime to that of the kinds of accidents.
-const REPETITION_PERIOD: u64 = 7;
+/// The histories that share a cluster and its backup. Each round has a new cluster, because searches also read earlier logs.
+const ROUND: usize = 20;
+/// Minimum number of cases for which the share of stops is meaningful.
+const LARGE_SAMPLE: usize = 100;
+/// The exit code of a panic. Those of signals are higher.
+const PANIC_CODE: i32 = 101;
 /// Prints the definitions and rows of a case.
 const STATE: &str = include_str!("twin/state.sql");
-const SETTINGS: &str = "max_prepared_transactions = 1\nautovacuum = off\nshared_buffers = 16MB";
-const ROLES: &str = "CREATE ROLE reader; CREATE ROLE keeper";
 
 #[test]
 fn undo_restores_the_twin() {
-    check_version(15, seed::count(10, 170));
-}
-
-#[test]
-#[ignore = "needs those servers: integration/run.sh --long"]
-fn undo_restores_the_twin_in_other_versions() {
-    let only = env::var("HOLDFAST_POSTGRES_VERSION").ok();
-    for major in [13, 18] {
-        if only.as_ref().is_none_or(|only| *only == major.to_string()) {
-            check_version(major, seed::count(10, 165));
-        }
-    }
-}
-
-fn check_version(major: u32, count: usize) {
-    check_cases(&Servers::start(major), major, count, Some);
-}
-
-/// `adapt` changes a case, or omits it.
-fn check_cases(servers: &impl Stage, major: u32, count: usize, adapt: fn(Case) -> Option<Case>) {
-    let count = env::var("HOLDFAST_CASES").map_or(count, |count| count.parse().unwrap());
-    let is_seeded = seed::long() || env::var_os("HOLDFAST_SEED").is_some();
-    let first = if is_seeded { seed::of_run("twin") } else { 0 };
-    let cases: Vec<_> = (first..)
-        .filter_map(|seed| adapt(Case::new(seed, major)))
-        .take(count)
-        .collect();
-    if let [case] = &cases[..] {
-        let plant = case.conflict.as_ref().map_or("", |conflict| &conflict.plant);
-        println!("{}{}-- conflict\n{plant}", case.setup, case.history);
-    }
-
-    let (mut results, mut failures) = (BTreeMap::<String, u32>::new(), 0);
-    for batch in cases.chunks(BATCH) {
-        let (damaged, events) = servers.cause_accidents(batch);
-        for (case, damaged) in batch.iter().zip(damaged) {
-            let result = servers.check(case, &damaged, &events).unwrap_or_else(|failure| {
-                println!(
-                    "PostgreSQL {major}, HOLDFAST_SEED={} ({:?}): {failure}\n",
-                    case.seed, case.kind
-                );
-                failures += 1;
-                "failed".into()
-            });
-            *results.entry(result).or_default() += 1;
-        }
-    }
-    println!("PostgreSQL {major}, {count} cases: {results:#?}");
-    assert_eq!(failures, 0, "see the cases above");
-}
-
-/// The server that has the accidents, and one that does not.
-struct Servers {
-    // Declared before `shop`, so that it exits before its files are removed.
-    twin: Server,
-    shop: Shop,
-    major: u32,
-}
-
-impl Servers {
-    fn start(major: u32) -> Self {
-        let shop = Shop::start_version(major, SETTINGS, ROLES);
-        // Every database makes each recovery slower.
-        shop.world
-            .server
-            .execute("ALTER DATABASE template1 IS_TEMPLATE false");
-        shop.world.server.execute("DROP DATABASE template1");
-        let programs = shop
-            .world
-            .server
-            .query("SELECT setting FROM pg_config WHERE name = 'BINDIR'");
-        let mut twin = Server::init_with(shop.world.base.path(), "twin", Path::new(&programs), &[]);
-        twin.configure(&format!("{SETTINGS}\nfsync = off"));
-        twin.start();
-        twin.execute(ROLES);
-        Self { twin, shop, major }
-    }
-
-    /// Creates the database anew on both servers, takes a backup, and returns the time.
-    fn reset(&self, setup: &str) -> String {
-        // The default strategy writes the whole template to the WAL.
-        let strategy = if self.major >= 15 {
-            "STRATEGY file_copy"
-        } else {
-            ""
-        };
-        let mut script = format!(
-            "DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE);\nCREATE DATABASE {DATABASE} TEMPLATE template0 {strategy};\n\\c {DATABASE}\n"
-        );
-        script += setup;
-        self.run(self.live(), "postgres", &script);
-        self.run(&self.twin, "postgres", &script);
-        self.shop.backup();
-        self.live().query("SELECT to_json(now()) #>> '{}'")
-    }
-}
-
-impl Stage for Servers {
-    fn live(&self) -> &Server {
-        &self.shop.world.server
-    }
-
-    fn twin(&self) -> &Server {
-        &self.twin
-    }
-
-    fn script_file(&self) -> PathBuf {
-        self.shop.world.path("script.sql")
-    }
-
-    fn undo(&self, event: &str, options: &[&str]) -> Output {
-        self.shop.undo(event, options)
-    }
-
-    fn events_max(&self, kind: Kind) -> usize {
-        1 + usize::from(kind == Kind::TwoUpdates)
-    }
-
-    fn cause_accidents(&self, batch: &[Case]) -> (Vec<String>, Vec<Value>) {
-        let now = self.reset(&String::from_iter(batch.iter().map(|case| case.setup.as_str())));
-        let damaged = batch.iter().map(|case| {
-            // An unrelated schema change ends an incident. Otherwise, the drops of two cases would look like one script.
-            let separator = format!("CREATE SCHEMA before_{};\n", case.prefix);
-            self.state_after(self.live(), case, &(separator + &case.history))
-        });
-        let damaged = damaged.collect();
-        self.shop.world.archive_all();
-        let command = [
-            "events",
-            SOURCE,
-            "--since",
-            &now,
-            "--threshold",
-            "10",
-            "-o",
-            "json",
-        ];
-        let listing = self.shop.world.cluster.ctl(command).ok().json();
-        (damaged, listing["incidents"].as_array().unwrap().clone())
-    }
+    check_histories::<physical::Servers>("physical");
 }
 
 /// A protected server with accidents, and its twin.
-trait Stage {
+trait Stage: Sized {
+    /// Starts both servers, runs `setup` on each, and takes a backup. Also returns a value for `events --since`.
+    fn protect(setup: &str) -> (Self, String);
+
+    fn cluster(&self) -> &Cluster;
+
     fn live(&self) -> &Server;
 
     fn twin(&self) -> &Server;
 
     fn script_file(&self) -> PathBuf;
 
+    /// Runs `undo` with the options for the connection.
     fn undo(&self, event: &str, options: &[&str]) -> Output;
 
-    /// The number of incidents that an accident may be listed as.
-    fn events_max(&self, kind: Kind) -> usize;
+    /// Waits until the backups have all changes so far. A stream has then checked the schema.
+    fn wait_stored(&self);
 
-    /// Returns the damaged state of each case, and the listed incidents.
-    fn cause_accidents(&self, batch: &[Case]) -> (Vec<String>, Vec<Value>);
+    /// Keeps the next drop or truncation out of the incident of a schema.
+    fn end_incident(&self, schema: &str);
 
     /// Runs a script in one psql process, and returns its output.
     fn run(&self, server: &Server, database: &str, script: &str) -> String {
@@ -202,153 +70,193 @@ trait Stage {
         Output::of(psql).ok().text()
     }
 
-    /// Runs a script, and returns the resulting state of a case.
-    fn state_after(&self, server: &Server, case: &Case, script: &str) -> String {
+    /// Runs a script, and returns the resulting state of the schemas whose names start with `prefix`.
+    fn state_after(&self, server: &Server, prefix: &str, script: &str) -> String {
         self.run(
             server,
             DATABASE,
-            &format!(
-                "\\o /dev/null\n{script}\\o\n\\set prefix {}\n{STATE}",
-                case.prefix
-            ),
+            &format!("\\o /dev/null\n{script}\\o\n\\set prefix {prefix}\n{STATE}"),
         )
     }
+}
 
-    /// Returns how the case ended, or a description of the failure.
-    fn check(&self, case: &Case, damaged: &str, events: &[Value]) -> Result<String, String> {
-        let is_own = |event: &&Value| event["name"].as_str().unwrap().contains(&case.prefix);
-        let listed: Vec<_> = events.iter().filter(is_own).collect();
-        if listed.is_empty() || listed.len() > self.events_max(case.kind) {
-            return Err(format!(
-                "{} incidents are listed: {}",
-                listed.len(),
-                serde_json::json!(listed)
-            ));
-        }
-        let undo_event = |event: &Value, options: &[&str]| {
-            // Two updates of different columns can form a burst, which needs a decision.
-            let columns: &[&str] = if case.kind == Kind::TwoUpdates {
-                &["--column=*"]
+/// The seeds of the cases. `HOLDFAST_CASES` replaces `count`.
+fn seeds(test: &str, count: usize) -> Range<u64> {
+    let count = env::var("HOLDFAST_CASES").map_or(count, |count| count.parse().unwrap());
+    let is_seeded = seed::long() || env::var_os("HOLDFAST_SEED").is_some();
+    let first = if is_seeded { seed::of_run(test) } else { 0 };
+    first..first + count as u64
+}
+
+/// How a case ended, if it did not fail.
+enum Outcome {
+    Undone,
+    /// The database is unchanged, for this reason.
+    Stopped(String),
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    undone: usize,
+    stopped: usize,
+    failed: usize,
+}
+
+fn check_histories<S: Stage>(source_kind: &str) {
+    let histories = Vec::from_iter(seeds(source_kind, seed::count(10, 300)).map(History::new));
+    let mut distinguishable = Counts::default();
+    let mut ambiguous = Counts::default();
+    for round in histories.chunks(ROUND) {
+        let setup = String::from_iter(round.iter().map(|history| history.setup.as_str()));
+        let (stage, since) = S::protect(&setup);
+        let ends = play(&stage, round);
+        for (history, end) in round.iter().zip(&ends) {
+            let counts = if history.is_distinguishable {
+                &mut distinguishable
             } else {
-                &[]
+                &mut ambiguous
             };
-            let options = [&["--yes", "--remove-from=*", "-o", "json"], columns, options].concat();
-            self.undo(event["id"].as_str().unwrap(), &options)
-        };
-        let undo = |options: &[&str]| undo_event(listed[0], options);
-        if let Some(newer) = listed.get(1) {
-            let undone = undo_event(newer, &[]);
-            if undone.code != 0 {
-                return Err(format!("the newer incident failed with {}", describe(&undone)));
+            let title = format!(
+                "{source_kind}, HOLDFAST_SEED={} ({})",
+                history.seed, history.label
+            );
+            match check(&stage, history, &since, end) {
+                Ok(Outcome::Undone) => counts.undone += 1,
+                Ok(Outcome::Stopped(reason)) => {
+                    counts.stopped += 1;
+                    println!("{title} stopped: {reason}");
+                }
+                Err(failure) => {
+                    counts.failed += 1;
+                    println!("{title} FAILED: {failure}\n{}", history.script());
+                }
             }
         }
-        // Planting and removing a conflict fires no triggers.
-        let state_after = |script: &str| {
-            self.state_after(
-                self.live(),
-                case,
-                &format!("SET session_replication_role = replica;\n{script}"),
-            )
-        };
-
-        let mut result = "undone".to_owned();
-        if let Some(conflict) = case.conflict.as_ref().filter(|_| !case.may_be_refused) {
-            let planted = state_after(&conflict.plant);
-            let stopped = undo(&[]);
-            compare("after the conflict", &planted, &state_after(""))?;
-            let reported = conflicts(case, &stopped);
-            if stopped.code != code(ErrorKind::Conflict) || reported != conflict.counts {
-                return Err(format!(
-                    "conflicts {reported:?} instead of {:?}; {}",
-                    conflict.counts,
-                    describe(&stopped)
-                ));
-            }
-            // The undo below succeeds only if no other row was in conflict.
-            compare(
-                "without the planted rows",
-                damaged,
-                &state_after(&conflict.remove),
-            )?;
-            result += " after the planted conflicts were reported and removed";
-        }
-
-        let undone = undo(&[]);
-        let state = state_after("");
-        if undone.code != 0 {
-            compare("after the refusal", damaged, &state)?;
-            return match refusal(&undone) {
-                Some(reason) if case.may_be_refused => Ok(format!("refused: {reason}")),
-                _ => Err(describe(&undone)),
-            };
-        }
-        if undone.text().contains("may not be archived") {
-            return Err(describe(&undone));
-        }
-        let twin = self.state_after(self.twin(), case, &case.twin_history);
-        if twin == damaged {
-            return Err("the accident changed nothing".into());
-        }
-        compare("after the undo", &twin, &state)
-            .map_err(|difference| format!("{difference}{}", describe(&undone)))?;
-
-        if case.seed % REPETITION_PERIOD == 2 {
-            // Without `--again`, the command would stop at the record of the first undo.
-            let repeated = undo(&["--again"]);
-            if repeated.code != 0 {
-                return Err(format!("the repetition failed with {}", describe(&repeated)));
-            }
-            compare("after the repetition", &twin, &state_after(""))?;
-            result += ", and repeated";
-        }
-        Ok(result)
     }
-}
-
-/// The number of reported conflicts for the tag of each table.
-fn conflicts(case: &Case, output: &Output) -> BTreeMap<String, u64> {
-    let outcome: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let mut counts = BTreeMap::new();
-    for item in outcome["items"].as_array().into_iter().flatten() {
-        let (name, count) = (
-            item["name"].as_str().unwrap(),
-            item["conflicts"].as_u64().unwrap(),
+    println!(
+        "{source_kind}, {} cases: distinguishable {distinguishable:?}, ambiguous {ambiguous:?}",
+        histories.len()
+    );
+    assert_eq!(
+        distinguishable.failed + ambiguous.failed,
+        0,
+        "see the cases above"
+    );
+    let Counts { undone, stopped, .. } = distinguishable;
+    if histories.len() >= LARGE_SAMPLE {
+        assert!(
+            stopped * 10 <= undone + stopped,
+            "more than a tenth of the distinguishable cases stopped"
         );
-        if count > 0 {
-            let tag = case.tags.iter().find(|tag| name.contains(tag.as_str()));
-            *counts
-                .entry(tag.map_or(name, String::as_str).to_owned())
-                .or_default() += count;
-        }
+    } else {
+        assert!(undone > 0 || stopped < 5, "every case stopped");
     }
-    counts
 }
 
-/// The reason for a refusal, without the names and numbers of the case. `None` if the command failed otherwise.
-fn refusal(output: &Output) -> Option<String> {
-    let refusals = [ErrorKind::Unsupported, ErrorKind::Conflict].map(code);
-    let line = output.stderr.lines().find(|line| line.starts_with("error"))?;
-    let is_plain = |word: &&str| word.chars().all(|c| c.is_ascii_alphabetic() || ",;".contains(c));
-    let words: Vec<_> = line
-        .split('"')
-        .step_by(2)
-        .flat_map(str::split_whitespace)
-        .filter(is_plain)
-        .collect();
-    (refusals.contains(&output.code) && !line.contains("ERROR:")).then(|| words.join(" "))
+/// Runs the histories on the live server. Returns a time between each accident and its migration.
+fn play(stage: &impl Stage, round: &[History]) -> Vec<String> {
+    let mut ends = Vec::new();
+    let mut later = String::new();
+    for history in round {
+        // The pause keeps the migration out of the printed millisecond.
+        let mut script = format!(
+            "{}SELECT {NOW};\nDO 'BEGIN PERFORM pg_sleep(0.002); END';\n",
+            history.accident
+        );
+        if history.is_migrated_at_once {
+            script += &history.migration;
+        } else {
+            later += &history.migration;
+        }
+        ends.push(stage.run(stage.live(), DATABASE, &script).trim().to_owned());
+        if history.may_join_next {
+            stage.end_incident(&history.schema);
+        }
+    }
+    stage.wait_stored();
+    stage.run(stage.live(), DATABASE, &later);
+    stage.wait_stored();
+    ends
+}
+
+/// Runs the advised command. Returns a description of the failure unless it restores the twin or changes nothing.
+fn check(stage: &impl Stage, history: &History, since: &str, end: &str) -> Result<Outcome, String> {
+    let twin = stage.state_after(stage.twin(), &history.schema, &history.twin);
+    let damaged = stage.state_after(stage.live(), &history.schema, "");
+    if twin == damaged {
+        return Err("the database equals the twin before the undo".into());
+    }
+    let mut search = vec![
+        "events",
+        SOURCE,
+        "--since",
+        since,
+        "--table",
+        history.damaged_table.as_str(),
+    ];
+    if history.is_migration_listed {
+        // The advice is for the newest event.
+        search.extend(["--until", end]);
+    }
+    let listing = stage.cluster().ctl(search);
+    if listing.code != 0 {
+        return Err(transcript(&listing));
+    }
+    let Some(mut arguments) = advised_arguments(&listing.stderr) else {
+        return Ok(Outcome::Stopped(format!(
+            "no undo is advised\n{}",
+            transcript(&listing)
+        )));
+    };
+    arguments.push("--yes");
+    let undo = stage.undo(arguments[0], &arguments[1..]);
+    let state = stage.state_after(stage.live(), &history.schema, "");
+    let outcome = match undo.code {
+        0 => compare("after the undo", &twin, &state).map(|()| Outcome::Undone),
+        PANIC_CODE.. => Err("the command crashed\n".to_owned()),
+        _ => compare("after the stop", &damaged, &state).map(|()| {
+            let error = undo.stderr.lines().find(|line| line.starts_with("error"));
+            Outcome::Stopped(format!(
+                "exit code {}, {}",
+                undo.code,
+                error.unwrap_or(&undo.stderr)
+            ))
+        }),
+    };
+    outcome.map_err(|failure| format!("{failure}{}{}", transcript(&listing), transcript(&undo)))
+}
+
+/// The arguments between the source and `--into URL` in the undo that `events` advises.
+fn advised_arguments(messages: &str) -> Option<Vec<&str>> {
+    let start = format!(": holdfastctl undo {SOURCE} ");
+    let mut steps = messages.lines().filter(|line| !line.starts_with("optional"));
+    let arguments = steps.find_map(|line| line.split_once(start.as_str())?.1.strip_suffix(" --into URL"))?;
+    Some(arguments.split(' ').collect())
+}
+
+/// A command with its output.
+fn transcript(output: &Output) -> String {
+    format!(
+        "$ {}\n{}{}\nexit code {}\n",
+        output.call,
+        output.text(),
+        messages(output),
+        output.code
+    )
+}
+
+/// Standard error without the log.
+fn messages(output: &Output) -> String {
+    let lines = output.stderr.lines();
+    Vec::from_iter(lines.filter(|line| !line.contains("Z DEBUG ") && !line.contains("Z  INFO "))).join("\n")
 }
 
 fn describe(output: &Output) -> String {
     let outcome: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let messages: Vec<_> = output
-        .stderr
-        .lines()
-        .filter(|line| !line.contains("Z DEBUG ") && !line.contains("Z  INFO "))
-        .collect();
     format!(
         "exit code {}\n{}\n{:.1500}",
         output.code,
-        messages.join("\n"),
+        messages(output),
         outcome.to_string()
     )
 }

@@ -1,13 +1,10 @@
 //! Loops and batches among legitimate changes of the same tables. The stated selection must restore the twin, and the
 //! proposed one must consist of the same transactions, or its preview must name the difference.
 
-use super::{BATCH, DATABASE, SOURCE, Servers, Stage as _, compare, describe};
+use super::{BATCH, DATABASE, SOURCE, Stage as _, compare, describe, physical::Servers, seeds};
 use holdfast_integration::seed::{self, Rng};
 use serde_json::Value;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    env,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 const SETUP: &str = "
     CREATE SCHEMA app; CREATE TABLE app.customers (id int PRIMARY KEY, name text, score int DEFAULT 0, note int DEFAULT 0);
@@ -163,13 +160,8 @@ impl Case {
 
 #[test]
 fn bursts_are_undone_among_legitimate_changes() {
-    let count = env::var("HOLDFAST_CASES").map_or(seed::count(10, 300), |count| count.parse().unwrap());
-    let is_seeded = seed::long() || env::var_os("HOLDFAST_SEED").is_some();
-    let cases = Vec::from_iter(
-        (if is_seeded { seed::of_run("bursts") } else { 0 }..)
-            .take(count)
-            .map(Case::new),
-    );
+    let cases = Vec::from_iter(seeds("bursts", seed::count(10, 300)).map(Case::new));
+    let count = cases.len();
     let (servers, mut results) = (Servers::start(15), BTreeMap::<&str, usize>::new());
     for batch in cases.chunks(BATCH) {
         let setup = String::from_iter(

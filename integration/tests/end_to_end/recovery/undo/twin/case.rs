@@ -21,7 +21,6 @@ pub(super) enum Kind {
     Delete,
     Update,
     Mixed,
-    DeleteBurst,
     /// Updates of the same rows. If they are not grouped, each is undone, the newer one first.
     TwoUpdates,
     Truncate,
@@ -31,18 +30,16 @@ pub(super) enum Kind {
     Clean,
 }
 
-/// Ten consecutive seeds cover every kind.
-const KINDS: [Kind; 10] = [
+/// Eight consecutive seeds cover every kind.
+const KINDS: [Kind; 8] = [
     Kind::Delete,
     Kind::Update,
-    Kind::Mixed,
-    Kind::DeleteBurst,
+    Kind::TwoUpdates,
+    Kind::Clean,
     Kind::Truncate,
     Kind::DropTable,
     Kind::DropColumn,
     Kind::Mixed,
-    Kind::Clean,
-    Kind::TwoUpdates,
 ];
 
 /// Later changes that conflict with the undo.
@@ -169,13 +166,6 @@ impl Generator {
                 vec![self.update(index, &rows)]
             }
             Kind::Mixed => self.mixed(index, &rows),
-            Kind::DeleteBurst => {
-                // A script that works through a table in batches. They are one incident only if the table's size is known.
-                let name = &self.schema.tables[index].name;
-                self.schema.script += &format!("ANALYZE {name};\n");
-                let batches = (0..zones.max(5)).map(|zone| format!("n % {ZONES} = {zone}"));
-                batches.map(|rows| self.delete(index, &rows)).collect()
-            }
             Kind::TwoUpdates => vec![self.update(index, &rows), self.update(index, &rows)],
             Kind::Truncate => {
                 self.emptied = self.schema.referencing_tables(index, |_| true);
