@@ -23,7 +23,7 @@ pub struct Layout {
     columns: BTreeMap<u16, String>,
     blanks: Blanks,
     /// The OID of its TOAST table, which a rewrite by `ALTER TABLE` replaces.
-    toast: Option<String>,
+    pub(crate) toast: Option<String>,
     /// Its persistence, replica identity and primary key.
     storage: String,
     has_key: bool,

@@ -304,6 +304,7 @@ impl Capture {
                     oid: tracked.last.as_ref().map(|last| last.oid),
                     file: tracked.last.as_ref().map(|last| last.file),
                     last_columns: tracked.last.map(|last| last.columns).unwrap_or_default(),
+                    toast: None,
                     is_rewritten: tracked.is_rewritten,
                     is_repeat: self.options.is_repeat || self.options.retry.is_some(),
                     sequences: tracked.sequences,

@@ -111,6 +111,8 @@ pub(super) struct Subject {
     pub oid: Option<u32>,
     pub file: Option<u32>,
     pub last_columns: Vec<Column>,
+    /// The OID of its TOAST table then, if it had one and `file` is unknown.
+    pub toast: Option<String>,
     pub is_rewritten: bool,
     /// Whether an earlier undo may have removed the inserted rows. That includes an earlier retry.
     pub is_repeat: bool,

@@ -108,6 +108,17 @@ fn a_later_rewrite_of_a_column_needs_a_decision() {
 }
 
 #[test]
+fn the_other_rows_show_whether_a_column_was_converted() {
+    let shop = Shop::start(&format!("{USERS} UPDATE users SET price = id"));
+    let event = &shop.accident("DELETE FROM users WHERE id > 1500");
+    shop.sql("UPDATE users SET price = price * 100");
+    assert_stops(&shop, event, "--convert public.users.price");
+    shop.sql("ALTER TABLE users ALTER price TYPE bigint USING price / 100");
+    let _ = shop.undo(event, &["--yes"]).ok();
+    assert_eq!(shop.sql("SELECT count(*) FROM users WHERE price = id"), "3000");
+}
+
+#[test]
 fn a_migration_keeps_its_record_while_its_objects_stay() {
     let shop = Shop::start(&format!("{USERS} CREATE TABLE applied (number int PRIMARY KEY)"));
     let event =
@@ -122,11 +133,32 @@ fn a_migration_keeps_its_record_while_its_objects_stay() {
 }
 
 #[test]
+fn a_migration_keeps_its_record_while_its_enum_value_stays() {
+    let shop = Shop::start(&format!(
+        "{USERS} CREATE TABLE applied (number int PRIMARY KEY); CREATE TYPE plan AS ENUM ('free')"
+    ));
+    let event = &shop.accident(
+        "ALTER TYPE plan ADD VALUE 'paid'; UPDATE users SET name = NULL; INSERT INTO applied VALUES (2)",
+    );
+    assert_stops(&shop, event, "--skip-table public.applied");
+}
+
+#[test]
 fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
     let shop = Shop::start(
-        "CREATE TABLE users (id int PRIMARY KEY, phone text NOT NULL);
+        "CREATE TABLE phones (phone text PRIMARY KEY);
+        INSERT INTO phones SELECT generate_series(0, 6000);
+        CREATE TABLE users (id int PRIMARY KEY, phone text NOT NULL UNIQUE CHECK (phone <> '') REFERENCES phones);
+        CREATE INDEX ON users (lower(phone));
         INSERT INTO users SELECT n, n FROM generate_series(1, 6000) n",
     );
+    let definitions = || {
+        shop.sql(
+            "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = 'users'::regclass
+            UNION SELECT indexname, indexdef FROM pg_indexes WHERE tablename = 'users' ORDER BY 1, 2",
+        )
+    };
+    let earlier = definitions();
     let event = &shop.accident("ALTER TABLE users DROP phone");
     shop.sql("INSERT INTO users VALUES (0)");
     let preview = shop.undo(event, &["--dry-run", "-o", "json"]).ok().text();
@@ -137,6 +169,9 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
         "{stopped:?}"
     );
     assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
+
+    // The other constraints were committed one by one.
+    assert_eq!(definitions(), earlier);
 
     // The repetition would take this row for an unfilled one.
     shop.sql(
@@ -153,6 +188,7 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
         shop.sql("SELECT count(*) FROM pg_proc WHERE proname LIKE 'holdfast_undo%'"),
         "0"
     );
+    assert_eq!(definitions(), earlier);
     let events = shop.events(&[]);
     assert!(
         events.len() == 1 && events[0]["undone_at"].is_string(),

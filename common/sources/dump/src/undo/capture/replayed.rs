@@ -149,6 +149,7 @@ impl Capture {
 /// Replaces the scratch server's OID and column numbers. Returns `None` if a column is unknown.
 fn identify(subject: &mut Subject, layout: &Layout) -> Option<()> {
     subject.oid = Some(layout.oid);
+    subject.toast.clone_from(&layout.toast);
     for column in subject.columns.iter_mut().chain(&mut subject.last_columns) {
         column.number = layout.number_of(&column.name)?;
     }

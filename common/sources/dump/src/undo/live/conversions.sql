@@ -34,6 +34,9 @@ CREATE FUNCTION pg_temp.undo_check_conversions(t undo_tables, by_oid regclass) R
 DECLARE
     d jsonb := t.description;
     label text := d->>'name';
+    -- A stream does not record the table's file. Without a TOAST table, any rewrite may therefore be a later one.
+    is_rewritten bool := (SELECT coalesce(relfilenode <> (d->>'file')::oid, reltoastrelid <> (d->>'toast')::oid, relfilenode <> oid)
+        FROM pg_class WHERE oid = t.rel);
     problem text;
     arguments text[];
 BEGIN
@@ -63,7 +66,7 @@ BEGIN
         -- Otherwise, the transaction that gave the table or its indexes their files has also altered the column.
         ELSE a.attnum IS NOT NULL AND (
             type <> (l->>'type_oid')::oid AND ARRAY[type, (l->>'type_oid')::oid] <@ '{int2,int4,int8}'::regtype[]::oid[]
-            OR pg_relation_filenode(t.rel) <> (d->>'file')::oid AND EXISTS (SELECT FROM pg_class r WHERE r.xmin = a.xmin
+            OR is_rewritten AND EXISTS (SELECT FROM pg_class r WHERE r.xmin = a.xmin
                 AND (r.oid = t.rel OR r.oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = t.rel)))) END;
     IF problem IS NOT NULL THEN
         PERFORM pg_temp.undo_refuse(label, format('a later migration or update has rewritten %s in most rows, and may have converted the values; '
