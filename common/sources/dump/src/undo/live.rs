@@ -128,6 +128,8 @@ pub(super) struct Subject {
 struct Work<'c> {
     selection: Selection<'c>,
     schema: Script,
+    /// Whether earlier transactions have done some of it.
+    has_begun: bool,
 }
 
 /// A line of the conflicts file. A conflict of a schema object has no `change`.
@@ -198,7 +200,11 @@ impl Changes {
         let is_online = self.retry.is_none()
             && selection.parts.iter().any(Filler::accepts)
             && (!schema.columns.is_empty() || schema.locks.iter().all(|(lock, _)| *lock != Lock::Column));
-        let work = Work { selection, schema };
+        let work = Work {
+            selection,
+            schema,
+            has_begun: false,
+        };
         if is_online && run.commit {
             return self.apply_online(target, work, run, choices);
         }
@@ -274,7 +280,8 @@ impl Changes {
                 if run.commit && (run.skip_conflicts || outcome.conflicts() == 0) {
                     // The user may have resolved all conflicts by hand.
                     let ends_retries = self.retry.is_some() && outcome.conflicts() == 0;
-                    if outcome.changed() > 0 || !work.schema.before_rows.is_empty() || ends_retries {
+                    let has_changes = outcome.changed() > 0 || !work.schema.before_rows.is_empty();
+                    if has_changes || work.has_begun || ends_retries {
                         is_marked = true;
                         for text in self.markers(work, choices, outcome.conflicts() > 0) {
                             writeln!(script, "{}", marker::statement(&text))?;
@@ -376,7 +383,9 @@ impl Changes {
         run: &Run<'_>,
         choices: &Choices,
     ) -> Result<()> {
-        let Work { selection, schema } = work;
+        let Work {
+            selection, schema, ..
+        } = work;
         self.begin(script, &selection.parts, schema, run, choices)?;
         writeln!(script, "CALL pg_temp.undo_note_existing();")?;
         // As much as possible is copied before any row is locked.
@@ -457,7 +466,9 @@ impl Changes {
 
     /// Also returns the number of overwritten rows.
     fn receive(&self, output: &mut impl BufRead, work: &Work<'_>) -> Result<(Outcome, u64)> {
-        let Work { selection, schema } = work;
+        let Work {
+            selection, schema, ..
+        } = work;
         let mut line = Vec::new();
         output.read_until(b'\n', &mut line)?;
         match serde_json::from_str(&String::from_utf8_lossy(&line)) {

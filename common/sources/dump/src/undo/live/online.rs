@@ -52,6 +52,7 @@ impl Changes {
         if !self.with_retries(run, choices, |_| filler.add_columns(&start, &work.schema.columns))? {
             return self.transact(target, &work, run, choices);
         }
+        work.has_begun = true;
         let finish = |work: &mut Work<'_>| -> Result<Outcome> {
             for part in work
                 .selection
