@@ -438,7 +438,9 @@ impl Capture {
         let kinds = [counts.deleted, counts.updated, counts.inserted];
         let is_mixed = kinds.iter().filter(|count| **count > 0).count() > 1;
         if let Some(table) = in_same_file.filter(|_| later.is_standby && is_mixed) {
-            path = self.link(scratch, table, &path)?;
+            let linked = self.link(scratch, table, &path)?;
+            let no_changes = self.spool.empty()?;
+            (path, _) = self.spool.merge(&linked, &no_changes)?;
         }
         let Some(tracked) = self.tracked.get_mut(name) else {
             return Err(DumpError::new(

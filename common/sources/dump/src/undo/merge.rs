@@ -22,7 +22,8 @@ pub(super) struct Change {
     pub identity: Vec<u8>,
     /// `t` if another transaction changed the row between two steps.
     pub is_disputed: Vec<u8>,
-    /// The `ctid` of the old row. `read::link` replaces it with the `new_place` of the row's last version.
+    /// The `ctid` of the old row. After `read::link`, it is the `new_place` of the row's last version, unless that is the
+    /// new row.
     pub old_place: Vec<u8>,
     /// The old row as an array, or null.
     pub old: Vec<u8>,
@@ -89,6 +90,18 @@ impl Change {
         self.old != NULL && self.new != NULL && self.is_disputed != TRUE && !is_replaced
     }
 
+    /// Keeps one of the two places that `read::link` wrote. An ordinary update needs no link, and its earlier place shows
+    /// the order of a loop.
+    fn choose_old_place(&mut self) {
+        if let Some(space) = self.old_place.iter().position(|byte| *byte == b' ') {
+            let earlier = self.old_place.split_off(space + 1);
+            self.old_place.pop();
+            if self.old_place == self.new_place {
+                self.old_place = earlier;
+            }
+        }
+    }
+
     /// The net effect of this change and a later one to the same key, if there is any.
     fn then(mut self, later: Self) -> Option<Self> {
         let mut is_disputed = self.is_disputed == TRUE || later.is_disputed == TRUE;
@@ -142,7 +155,8 @@ pub(super) fn merge(
             (Some(first), Some(second)) => first.then(second),
             (first, second) => first.or(second),
         };
-        if let Some(change) = net {
+        if let Some(mut change) = net {
+            change.choose_old_place();
             match (change.old == NULL, change.new == NULL) {
                 (true, _) => counts.inserted += 1,
                 (_, true) => counts.deleted += 1,

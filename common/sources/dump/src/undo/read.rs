@@ -193,7 +193,8 @@ pub(super) fn sequences(scratch: &Client, table: &Table) -> Result<Vec<serde_jso
 }
 
 /// Copies a step's changes from `input` to `output`, and replaces the place of each old row with that of its last version.
-/// This reveals a change of key, which otherwise looks like an unrelated deletion and insertion.
+/// This reveals a change of key, which otherwise looks like an unrelated deletion and insertion. The earlier place follows
+/// after a space, until `merge` chooses one of them.
 pub(super) fn link(scratch: &Client, table: &Table, step: usize, input: &Path, output: &Path) -> Result<()> {
     let places_path = output.with_extension("places");
     run(scratch, &places_path, |script| {
@@ -225,7 +226,8 @@ pub(super) fn link(scratch: &Client, table: &Table, step: usize, input: &Path, o
         (open(input)?, open(&places_path)?.split(b'\n'), create(output)?);
     while let Some(mut change) = Change::read(&mut changes)? {
         if change.old != NULL {
-            change.old_place = places.next().ok_or_else(invalid_row)??;
+            let last = places.next().ok_or_else(invalid_row)??;
+            change.old_place = [last, change.old_place].join(&b' ');
         }
         change.write(&mut output)?;
     }

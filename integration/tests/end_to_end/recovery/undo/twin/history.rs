@@ -14,7 +14,7 @@ const TAGS: &str =
     "CREATE TABLE tags (id int PRIMARY KEY, item int REFERENCES items ON DELETE CASCADE, label text);
     INSERT INTO tags SELECT id, id, 'tag ' || id FROM items WHERE id % 4 = 0; ANALYZE tags;\n";
 /// Statements visit the rows in the order of their keys, as they would in a large table.
-const PLANNER: &str = "SET enable_seqscan = off; SET enable_bitmapscan = off;\n";
+const PLANNER: &str = "SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off;\n";
 /// Makes the application slower than a loop.
 const PAUSE: &str = "DO 'BEGIN PERFORM pg_sleep(0.12); END';\n";
 /// The ID of the first row that the application inserts.
