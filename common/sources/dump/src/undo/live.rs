@@ -198,6 +198,7 @@ impl Changes {
             side_effects::check_consumers(target, &schema.published)?;
         }
         let is_online = self.retry.is_none()
+            && choices.columns.is_empty()
             && selection.parts.iter().any(Filler::accepts)
             && (!schema.columns.is_empty() || schema.locks.iter().all(|(lock, _)| *lock != Lock::Column));
         let work = Work {

@@ -31,9 +31,10 @@ const BUFFER_LEN: usize = 256 << 10;
 const LINK_BATCH: usize = 10_000;
 /// The first major version that can scan a range of blocks.
 const RANGE_SCAN_MAJOR: u32 = 14;
-/// The size of a sample: about this many blocks, and at most this many rows, without the values that are larger.
+/// A sample has this many rows from about this many random blocks, and as many from the start of the table. It omits
+/// larger values.
 const SAMPLE_BLOCKS: u32 = 16;
-const SAMPLE_ROWS: usize = 300;
+const SAMPLE_ROWS: usize = 150;
 const SAMPLE_VALUE_LEN: usize = 2000;
 /// A paused standby never releases a lock. Nested loops are used only for reading blocks; elsewhere they could take
 /// quadratic time.
@@ -74,14 +75,18 @@ impl Selection<'_> {
             let name = identifier(&column.name);
             format!("CASE WHEN pg_column_size(t.{name}) <= {SAMPLE_VALUE_LEN} THEN {value} END")
         });
+        let name = &self.table.name;
+        // The oldest rows are those that the incident did not write. After a deletion, most blocks may be empty.
+        let places = format!(
+            "ARRAY(SELECT ctid FROM ONLY {name} TABLESAMPLE SYSTEM (100.0 * {SAMPLE_BLOCKS} / greatest({}, {SAMPLE_BLOCKS})) \
+             REPEATABLE (0) ORDER BY age(xmin) DESC LIMIT {SAMPLE_ROWS}) || ARRAY(SELECT ctid FROM ONLY {name} LIMIT {SAMPLE_ROWS})",
+            block_count(self.table)
+        );
         let query = format!(
-            "COPY (SELECT {} AS identity, false, NULL, NULL, NULL, NULL, ARRAY[{}]::text[] FROM ONLY {} t \
-             TABLESAMPLE SYSTEM (100.0 * {SAMPLE_BLOCKS} / greatest({}, {SAMPLE_BLOCKS})) REPEATABLE (0) \
-             ORDER BY 1 LIMIT {SAMPLE_ROWS}) TO STDOUT (ENCODING {});\n",
+            "COPY (SELECT {}, false, NULL, NULL, NULL, NULL, ARRAY[{}]::text[] FROM ONLY {name} t WHERE t.ctid = ANY ({places})) \
+             TO STDOUT (ENCODING {});\n",
             self.identity(),
             list(values),
-            self.table.name,
-            block_count(self.table),
             literal(self.encoding)
         );
         run(scratch, path, |script| Ok(script.write_all(query.as_bytes())?))

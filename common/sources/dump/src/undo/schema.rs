@@ -411,7 +411,8 @@ impl Script {
             (Lock::Access, access),
             (
                 Lock::Writes,
-                "writes wait from the recreation of indexes, triggers or foreign keys until the commit",
+                "writes wait from the recreation of indexes, triggers or foreign keys until the commit; if a foreign key \
+                 cannot be validated, all access waits for a moment",
             ),
         ];
         let notes = texts.into_iter().filter_map(|(lock, text)| {

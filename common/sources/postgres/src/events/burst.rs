@@ -119,6 +119,12 @@ impl Shape {
     }
 }
 
+/// Whether `place` is at most `distance` rows after `earlier`, which may be the last of its block.
+fn is_after((block, line): Place, earlier: Place, distance: u16) -> bool {
+    (block == earlier.0 && line > earlier.1 && line - earlier.1 <= distance)
+        || (block == earlier.0.saturating_add(1) && line <= distance)
+}
+
 fn rows_of(operation: Operation, table: &TableChange) -> u64 {
     if operation == Operation::Delete {
         table.rows.deleted
@@ -252,13 +258,18 @@ impl Burst {
                 // After a stall, the same pace resumes.
                 let resumes = after <= 3 * (before + 2) && self.count >= TRANSACTIONS_MIN;
                 let is_steady = pause <= next.tolerance(before) && pause.min(after) <= limit(before);
-                (is_steady || resumes)
-                    && before
-                        <= if self.count < TRANSACTIONS_MIN {
-                            next.tolerance(after)
-                        } else {
-                            limit(after)
-                        }
+                let pace_max = if self.count < TRANSACTIONS_MIN {
+                    next.tolerance(after)
+                } else {
+                    limit(after)
+                };
+                // A loop that is already fast may become faster.
+                let speeds_up = after < before
+                    && before <= ROW_JITTER_MS
+                    && pause <= next.tolerance(before)
+                    && self.count >= TRANSACTIONS_MIN
+                    && self.is_followed_by(next);
+                speeds_up || ((is_steady || resumes) && before <= pace_max)
             }
         };
         let usual = self.all_rows / self.count;
@@ -298,24 +309,24 @@ impl Burst {
 
     fn count_advance(&mut self, next: &Shape) {
         let first = next.places[0];
-        let precedes = |(block, line): Place| {
-            [(block, line.saturating_add(1)), (block.saturating_add(1), 1)].contains(&first)
-        };
         // The versions of a frequently updated row also follow each other.
         let is_revisit = self.recent.iter().any(|(_, version)| *version == Some(first));
-        self.advances += u64::from(!is_revisit && self.recent.iter().any(|(last, _)| precedes(*last)));
+        self.advances +=
+            u64::from(!is_revisit && self.recent.iter().any(|(last, _)| is_after(first, *last, 1)));
         self.recent.truncate(RECENT_MAX);
         self.recent.push_front((next.places[1], next.version));
     }
 
+    /// Whether a transaction takes the rows that directly follow the last ones. One of several may have moved since.
+    pub(super) fn is_followed_by(&self, next: &Shape) -> bool {
+        let distance = next.rows.min(FEW_ROWS) as u16;
+        (next.operation, &next.table) == (self.last.operation, &self.last.table)
+            && (next.places.iter()).any(|place| is_after(*place, self.last.places[1], distance))
+    }
+
     /// Whether a transaction takes the few rows that directly follow a series of batches.
     fn is_finished_by(&self, next: &Shape) -> bool {
-        let (block, line) = self.last.places[1];
-        self.count > 1
-            && self.last.rows >= FEW_ROWS
-            && next.rows < FEW_ROWS
-            && (next.operation, &next.table) == (self.last.operation, &self.last.table)
-            && [(block, line.saturating_add(1)), (block.saturating_add(1), 1)].contains(&next.places[0])
+        self.count > 1 && self.last.rows >= FEW_ROWS && next.rows < FEW_ROWS && self.is_followed_by(next)
     }
 
     fn exceeds_table(&self, more: u64, tables: &Tables) -> bool {

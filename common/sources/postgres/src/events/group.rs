@@ -123,10 +123,13 @@ impl Groups {
             .open
             .iter()
             .filter(|group| group.database == commit.database && group.accepts(&candidate));
-        // A script takes precedence. Of several bursts, the transaction continues the most recently active one.
-        let mut first = accepting
-            .min_by_key(|group| group.burst.as_ref().map(|_| std::cmp::Reverse(group.ended_at)))
-            .map(|group| group.first);
+        // A script takes precedence, and then a burst that has reached these rows, and then the most recently active one.
+        let rank = |group: &&Group| {
+            let burst = group.burst.as_ref()?;
+            let is_elsewhere = shape.is_none_or(|shape| !burst.is_followed_by(shape));
+            Some((is_elsewhere, std::cmp::Reverse(group.ended_at)))
+        };
+        let mut first = accepting.min_by_key(rank).map(|group| group.first);
         for group in self
             .open
             .iter_mut()

@@ -70,6 +70,16 @@ fn batches_with_several_sets_of_columns_are_undone_by_column() {
 }
 
 #[test]
+fn a_selected_column_leaves_a_large_dropped_one_out() {
+    let shop = Shop::start(&format!(
+        "{USERS} INSERT INTO users SELECT n, 'Name', 1 FROM generate_series(3001, 6000) n"
+    ));
+    let event = &shop.accident("UPDATE users SET price = 0; ALTER TABLE users DROP name");
+    let _ = shop.undo(event, &["--yes", "--column", "price"]).ok();
+    assert_eq!(shop.sql("SELECT * FROM users WHERE id = 6000"), "6000|1");
+}
+
+#[test]
 fn a_replaced_or_retyped_column_needs_a_decision() {
     let shop = Shop::start(USERS);
     let event = &shop.accident("DELETE FROM users WHERE id > 1500");

@@ -21,6 +21,8 @@ DECLARE
 BEGIN
     CALL pg_temp.undo_note_existing();
     EXECUTE statements;
+    -- The sample is compared as text.
+    SET LOCAL TimeZone = UTC;
     PERFORM pg_temp.undo_map(tab, description) FROM undo_tables WHERE description->>'oid' IS NOT NULL;
     PERFORM pg_temp.undo_refuse(rel::text, 'adding a column rewrites it') FROM undo_tables
     WHERE rel IS NOT NULL AND array_position(files, pg_relation_filenode(rel)) IS NULL;
@@ -34,6 +36,7 @@ END $$;
 CREATE FUNCTION pg_temp.undo_try(rel regclass, statements text) RETURNS bool LANGUAGE plpgsql AS $$
 BEGIN
     CALL pg_temp.undo_stop_vacuum(rel);
+    SET LOCAL default_tablespace = '';
     EXECUTE statements;
     RETURN true;
 EXCEPTION WHEN data_exception OR integrity_constraint_violation OR syntax_error_or_access_rule_violation

@@ -6,6 +6,7 @@ CREATE INDEX ON undo_samples (tab);
 
 -- Compares a table's sample with the target. For each column, returns the number of its values, that of its distinct
 -- values, and how many of those are still in one of their rows. A missing row counts only against its key.
+-- Zeros and empty strings survive a conversion, so they do not count.
 CREATE FUNCTION pg_temp.undo_compare_sample(t undo_tables, OUT place int, OUT sampled int8, OUT different int8, OUT retained int8)
 RETURNS SETOF record LANGUAGE plpgsql AS $$
 DECLARE
@@ -20,7 +21,7 @@ BEGIN
                 SELECT place, count(*), bool_or(v.earlier = v.live) AS is_retained
                 FROM undo_samples c LEFT JOIN LATERAL (SELECT ARRAY[%s]::text[] FROM ONLY %s t WHERE %s LIMIT 1) l (fields) ON true,
                     unnest(c.fields, l.fields) WITH ORDINALITY v (earlier, live, place)
-                WHERE c.tab = $1 AND earlier IS NOT NULL AND (l.fields IS NOT NULL OR place = ANY ($2)) GROUP BY place, earlier
+                WHERE c.tab = $1 AND earlier !~ '^[0.]*$' AND (l.fields IS NOT NULL OR place = ANY ($2)) GROUP BY place, earlier
             ) earlier_values GROUP BY place
         $sql$, live, t.rel, key.matches) USING t.tab, ARRAY(SELECT u.place FROM undo_columns u WHERE u.tab = t.tab AND is_key);
     END IF;

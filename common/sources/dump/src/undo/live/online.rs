@@ -104,8 +104,10 @@ impl Changes {
 fn create(stages: &Stages, commit: impl Fn(&str) -> Result<bool>) -> Result<()> {
     commit(&stages.cleanup)?;
     for statements in &stages.statements {
-        if !commit(statements)? {
-            return commit(&stages.cleanup).map(drop);
+        let result = commit(statements);
+        if !matches!(result, Ok(true)) {
+            let cleaned = commit(&stages.cleanup);
+            return result.and(cleaned).map(drop);
         }
     }
     Ok(())

@@ -28,6 +28,11 @@ pub(super) fn stages(object: &Object, table: &Object) -> Option<Stages> {
         "INDEX" => vec![create.to_owned()],
         // A valid check saves SET NOT NULL its scan.
         "NOT NULL" => vec![
+            // This fails if a row lacks a value, because the check would reject all updates of that row.
+            format!(
+                "SELECT 1 / (count(*) = 0)::int FROM ONLY {table} WHERE num_nulls({}) = 1;",
+                name.as_ref()?
+            ),
             format!(
                 "{alter} ADD CONSTRAINT {PENDING} CHECK ({} IS NOT NULL) NO INHERIT NOT VALID;",
                 name?

@@ -6,8 +6,8 @@ use crate::{
     events::{burst::Lookahead, steps::Steps, tracker::Tracker},
 };
 
-/// Builds transactions from lines of the form `PAUSE_MS OPERATION TABLE [ROWS]`. Every table has 5,000 rows, and
-/// `items` references `orders`. The rows are in no order.
+/// Builds transactions from lines of the form `PAUSE_MS OPERATION TABLE [ROWS [FIRST]]`. Every table has 5,000 rows, and
+/// `items` references `orders`. Without the number of the first one, the rows are in no order.
 fn commits(script: &[&str]) -> Vec<Commit> {
     let mut at = 1_000_000;
     let build = |(index, line): (usize, &&str)| {
@@ -23,7 +23,10 @@ fn commits(script: &[&str]) -> Vec<Commit> {
             size: 5000,
             ..TableChange::default()
         };
-        let places = Some([(0, (index as u32 * 37 % 100, 1)); 2]);
+        let places = Some(match words.get(4).map(|first| first.parse::<u16>().unwrap()) {
+            Some(first) => [(0, (0, first)), (0, (0, first + rows as u16 - 1))],
+            None => [(0, (index as u32 * 37 % 100, 1)); 2],
+        });
         let mut lost = None;
         match words[1] {
             "insert" => table.rows.inserted = rows,
@@ -193,6 +196,26 @@ fn a_burst_begins_and_ends_where_its_pace_changes() {
         incidents(&["0 delete items 3000", "1 delete orders 10"]),
         [[0, 1]]
     );
+}
+
+#[test]
+fn a_short_last_batch_does_not_join_the_updates_of_the_application() {
+    let script = [
+        "0 update a 1",
+        "1 update a 1000 1",
+        "1 update a 1000 1001",
+        "1 update a 1",
+        "1 update a 2 2001",
+    ];
+    assert_eq!(incidents(&script), [[1, 2, 4]]);
+}
+
+#[test]
+fn a_loop_that_becomes_faster_is_one_incident() {
+    let lines = (1..=1500).map(|row| format!("{} delete a 1 {row}", if row < 1200 { 60 } else { 1 }));
+    let lines = Vec::from_iter(lines);
+    let script = Vec::from_iter(lines.iter().map(String::as_str));
+    assert_eq!(incidents(&script), [Vec::from_iter(0..1500)]);
 }
 
 #[test]
