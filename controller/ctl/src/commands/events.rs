@@ -332,6 +332,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
             );
         }
         if row.not_recoverable.is_some() {
+            note_others(&rows, row, 1);
             if row.needs_url() {
                 message!(
                     "next, unless its own tables were altered: holdfastctl undo {source} {} --into URL",
@@ -348,7 +349,6 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         }
         let repeats = repeated_losses(&rows, row);
         let row = repeats.first().copied().unwrap_or(row);
-        let candidates = rows.iter().filter(|row| row.is_open_accident()).count();
         if repeats.len() > 1 {
             message!(
                 "note: {} was lost {} times within minutes; the first loss has the original data",
@@ -356,14 +356,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
                 repeats.len()
             );
         }
-        if candidates > repeats.len().max(1) && !row.id.is_flush() {
-            message!(
-                "note: {candidates} entries are likely accidents, and the advice is only for {} {}; check \
-                 that this is the one that you mean",
-                row.first.kind.as_str(),
-                row.first.name
-            );
-        }
+        note_others(&rows, row, repeats.len().max(1));
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
         let into = if row.needs_url() { " --into URL" } else { "" };
         let undo = |row: &EventRow| format!("holdfastctl undo {source} {}{into}", row.id);
@@ -415,11 +408,27 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
     Ok(())
 }
 
+/// Prints a note if there are more accidents than the number that the advice for `row` covers.
+fn note_others(rows: &[EventRow], row: &EventRow, covered: usize) {
+    let candidates = rows.iter().filter(|row| row.is_open_accident()).count();
+    if candidates > covered && !row.id.is_flush() {
+        message!(
+            "note: {candidates} entries are likely accidents, and the advice is only for {} {}; check \
+                 that this is the one that you mean",
+            row.first.kind.as_str(),
+            row.first.name
+        );
+    }
+}
+
 /// The undoable incidents that dropped or truncated the same table or column as `last` shortly before it, oldest first,
 /// including `last`. The first of them lost the original data.
 fn repeated_losses<'r>(rows: &'r [EventRow], last: &EventRow) -> Vec<&'r EventRow> {
+    // A partial undo has brought the original data back, so a later loss has it too.
+    let is_restored = |row: &EventRow| row.partly_undone_at.is_some() && row.partly_undone_at < last.time;
     rows.iter()
         .filter(|row| row.is_undoable() && last.is_undoable() && is_same_loss(row, last))
+        .filter(|row| row.id == last.id || !is_restored(row))
         .collect()
 }
 

@@ -2,6 +2,7 @@
 
 use super::{Shop, code};
 use holdfast_core::ErrorKind::{Conflict, Unsupported};
+use holdfast_integration::harness::archiving::SOURCE;
 
 const USERS: &str = "CREATE TABLE users (id int PRIMARY KEY, name text, price int);
     INSERT INTO users SELECT n, 'Name', 1 FROM generate_series(1, 3000) n; ANALYZE users;";
@@ -70,6 +71,29 @@ fn batches_with_several_sets_of_columns_are_undone_by_column() {
 }
 
 #[test]
+fn a_loss_after_a_partial_undo_is_undone_before_the_retry() {
+    let shop = Shop::start(USERS);
+    let first = &shop.accident("TRUNCATE users");
+    shop.sql("INSERT INTO users VALUES (1, 'Later', 2)");
+    let file = shop.cluster.dir().join("conflicts.jsonl");
+    let file = file.to_str().unwrap();
+    let _ = shop
+        .undo(first, &["--yes", "--skip-conflicts", "--conflicts", file])
+        .ok();
+    let second = &shop.accident("TRUNCATE users");
+    let advice = shop.cluster.ctl(["events", SOURCE]).ok().stderr;
+    assert!(
+        advice.contains(&format!("next: holdfastctl undo {SOURCE} {second}")),
+        "{advice}"
+    );
+    let retry = shop
+        .undo(first, &["--yes", "--retry", file])
+        .expect_code(code(Unsupported));
+    assert!(retry.stderr.contains("lost again"), "{retry:?}");
+    assert_eq!(shop.sql("SELECT count(*) FROM users"), "0");
+}
+
+#[test]
 fn a_selected_column_leaves_a_large_dropped_one_out() {
     let shop = Shop::start(&format!(
         "{USERS} INSERT INTO users SELECT n, 'Name', 1 FROM generate_series(3001, 6000) n"
@@ -119,8 +143,11 @@ fn a_later_rewrite_of_a_column_needs_a_decision() {
 
 #[test]
 fn the_other_rows_show_whether_a_column_was_converted() {
-    let shop = Shop::start(&format!("{USERS} UPDATE users SET price = id"));
+    let shop = Shop::start(&format!("{USERS} UPDATE users SET price = id, name = 1 + id % 3"));
     let event = &shop.accident("DELETE FROM users WHERE id > 1500");
+    shop.sql("UPDATE users SET name = 'one' WHERE name = '1'");
+    assert_stops(&shop, event, "--convert public.users.name");
+    shop.sql("UPDATE users SET name = '1' WHERE name = 'one'");
     shop.sql("UPDATE users SET price = price * 100");
     assert_stops(&shop, event, "--convert public.users.price");
     shop.sql("ALTER TABLE users ALTER price TYPE bigint USING price / 100");
@@ -182,6 +209,10 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
 
     // The other constraints were committed one by one.
     assert_eq!(definitions(), earlier);
+
+    shop.sql("ALTER TABLE users RENAME phone TO mobile");
+    assert_stops(&shop, event, "rename it back");
+    shop.sql("ALTER TABLE users RENAME mobile TO phone");
 
     // The repetition would take this row for an unfilled one.
     shop.sql(

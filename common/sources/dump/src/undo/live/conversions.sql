@@ -6,8 +6,10 @@ CREATE INDEX ON undo_samples (tab);
 
 -- Compares a table's sample with the target. For each column, returns the number of its values, that of its distinct
 -- values, and how many of those are still in one of their rows. A missing row counts only against its key.
--- Zeros and empty strings survive a conversion, so they do not count.
-CREATE FUNCTION pg_temp.undo_compare_sample(t undo_tables, OUT place int, OUT sampled int8, OUT different int8, OUT retained int8)
+-- Zeros and empty strings survive a conversion, so they do not count. `has_renamed` means that a common value has become
+-- the same new one in all its rows.
+CREATE FUNCTION pg_temp.undo_compare_sample(t undo_tables, OUT place int, OUT sampled int8, OUT different int8, OUT retained int8,
+    OUT has_renamed bool)
 RETURNS SETOF record LANGUAGE plpgsql AS $$
 DECLARE
     key record := pg_temp.undo_key(t, 'c.fields', NULL);
@@ -17,12 +19,16 @@ DECLARE
 BEGIN
     IF t.has_key AND key.is_indexed THEN
         RETURN QUERY EXECUTE format($sql$
-            SELECT place::int, sum(count)::int8, count(*), count(*) FILTER (WHERE is_retained) FROM (
-                SELECT place, count(*), bool_or(v.earlier = v.live) AS is_retained
+            WITH earlier_values AS (
+                SELECT place, earlier, count(*), bool_or(earlier = live) AS is_retained,
+                    CASE WHEN min(live) = max(live) AND count(live) = count(*) THEN min(live) END AS successor
                 FROM undo_samples c LEFT JOIN LATERAL (SELECT ARRAY[%s]::text[] FROM ONLY %s t WHERE %s LIMIT 1) l (fields) ON true,
                     unnest(c.fields, l.fields) WITH ORDINALITY v (earlier, live, place)
                 WHERE c.tab = $1 AND earlier !~ '^[0.]*$' AND (l.fields IS NOT NULL OR place = ANY ($2)) GROUP BY place, earlier
-            ) earlier_values GROUP BY place
+            )
+            SELECT place::int, sum(count)::int8, count(*), count(*) FILTER (WHERE is_retained), bool_or(count >= 10 AND successor !~ '^[0.]*$'
+                AND NOT EXISTS (SELECT FROM earlier_values o WHERE o.place = e.place AND o.earlier = e.successor))
+            FROM earlier_values e GROUP BY place
         $sql$, live, t.rel, key.matches) USING t.tab, ARRAY(SELECT u.place FROM undo_columns u WHERE u.tab = t.tab AND is_key);
     END IF;
 EXCEPTION WHEN data_exception THEN
@@ -59,10 +65,11 @@ BEGIN
     JOIN jsonb_array_elements(d->'last_columns') l ON l->>'name' = earlier
     LEFT JOIN pg_temp.undo_compare_sample(t) USING (place)
     WHERE tab = t.tab AND role IN ('plain', 'stamp') AND (is_key OR d->'changed' ? earlier) AND NOT d->'converted' ? earlier AND CASE
+        -- A value was renamed, or less than a fifth are as they were. Rows disappear and timestamps change for other reasons.
+        WHEN (has_renamed OR sampled >= 10 AND retained * 5 < different)
+            AND NOT is_key AND role = 'plain' AND NOT d->'successors' ? earlier THEN true
         -- Nine tenths of several values are as they were.
         WHEN different >= 3 AND retained * 10 >= different * 9 THEN false
-        -- Less than a fifth are. Rows disappear and timestamps change for other reasons.
-        WHEN sampled >= 10 AND retained * 5 < different AND NOT is_key AND role = 'plain' AND NOT d->'successors' ? earlier THEN true
         -- A change of type that rewrites the table may have a USING clause. One between integer types always rewrites it.
         -- Otherwise, the transaction that gave the table or its indexes their files has also altered the column.
         ELSE a.attnum IS NOT NULL AND (
@@ -70,8 +77,8 @@ BEGIN
             OR is_rewritten AND EXISTS (SELECT FROM pg_class r WHERE r.xmin = a.xmin
                 AND (r.oid = t.rel OR r.oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = t.rel)))) END;
     IF problem IS NOT NULL THEN
-        PERFORM pg_temp.undo_refuse(label, format('a later migration or update has rewritten %s in most rows, and may have converted the values; '
-            'if they have kept their meaning and unit, the undo can use the earlier values', problem), ARRAY(SELECT unnest(arguments)));
+        PERFORM pg_temp.undo_refuse(label, format('a later migration or update has rewritten %s, and may have converted the values; '
+            'if they have kept their meaning and unit, the undo can use the earlier values; otherwise, first reverse the conversion', problem), ARRAY(SELECT unnest(arguments)));
     END IF;
 END $$;
 

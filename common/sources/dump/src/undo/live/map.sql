@@ -12,6 +12,13 @@ DECLARE
     lock_timeout text := current_setting('lock_timeout');
     o undo_options := (SELECT u FROM undo_options u);
 BEGIN
+    -- The trigger of add.sql marks a column that is being filled. Under another name, it would be added a second time.
+    PERFORM pg_temp.undo_refuse(label, format('an interrupted undo was filling the column %I; if that was renamed since, rename it back, '
+        'and otherwise first finish that undo', attname))
+    FROM pg_trigger JOIN pg_attribute ON attrelid = tgrelid AND tgname = 'holdfast_undo_' || attnum
+    WHERE tgrelid = target AND NOT d->'columns' @> jsonb_build_array(jsonb_build_object('name', attname))
+        AND jsonb_array_length(d->'columns') > (SELECT count(*) FROM jsonb_array_elements(d->'columns') c
+            WHERE d->'last_columns' @> jsonb_build_array(jsonb_build_object('name', c->'name')));
     -- A preview cannot compare a table that the undo first recreates or completes, so it counts all changes.
     IF o.is_preview AND o.recreates_objects AND (target IS NULL OR EXISTS (
         SELECT c->>'name' FROM jsonb_array_elements(d->'columns') c EXCEPT SELECT c->>'name' FROM jsonb_array_elements(d->'last_columns') c

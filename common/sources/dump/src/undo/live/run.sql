@@ -71,8 +71,12 @@ BEGIN
         IF EXISTS (SELECT token FROM undo_retried WHERE token IS NOT NULL EXCEPT SELECT token FROM undo_tokens) THEN
             PERFORM pg_temp.undo_refuse('--retry', 'the file lists changes that are not part of this undo');
         END IF;
-        UPDATE undo_work SET action = 'done'
-        WHERE id IN (SELECT id FROM undo_tokens n WHERE NOT EXISTS (SELECT FROM undo_retried r WHERE r.token = n.token));
+        DELETE FROM undo_tokens n USING undo_retried r WHERE r.token = n.token;
+        -- The listed rows no longer conflict only because their later values were lost too.
+        PERFORM pg_temp.undo_refuse(description->>'name', 'nearly all that the earlier undo restored was lost again; first undo that later event')
+        FROM undo_tokens JOIN undo_work USING (id) JOIN undo_tables u USING (tab) GROUP BY u.tab
+        HAVING count(*) FILTER (WHERE action IN ('restore', 'revert')) >= greatest(10, count(*) * 0.9);
+        UPDATE undo_work SET action = 'done' WHERE id IN (SELECT id FROM undo_tokens);
     END IF;
     FOR t IN SELECT * FROM undo_tables u WHERE (description->>'is_repeat')::bool AND NOT has_key AND NOT pg_temp.undo_has_writers(u) LOOP
         UPDATE undo_work w SET action = 'done', tid = NULL, live = NULL
