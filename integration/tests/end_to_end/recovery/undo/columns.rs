@@ -75,13 +75,13 @@ fn a_loss_after_a_partial_undo_is_undone_before_the_retry() {
     let shop = Shop::start(USERS);
     let first = &shop.accident("TRUNCATE users");
     shop.sql("INSERT INTO users VALUES (1, 'Later', 2)");
-    let file = shop.cluster.dir().join("conflicts.jsonl");
+    let file = shop.world.cluster.dir().join("conflicts.jsonl");
     let file = file.to_str().unwrap();
     let _ = shop
         .undo(first, &["--yes", "--skip-conflicts", "--conflicts", file])
         .ok();
     let second = &shop.accident("TRUNCATE users");
-    let advice = shop.cluster.ctl(["events", SOURCE]).ok().stderr;
+    let advice = shop.world.cluster.ctl(["events", SOURCE]).ok().stderr;
     assert!(
         advice.contains(&format!("next: holdfastctl undo {SOURCE} {second}")),
         "{advice}"
