@@ -440,7 +440,7 @@ impl Capture {
         if let Some(table) = in_same_file.filter(|_| later.is_standby && is_mixed) {
             let linked = self.link(scratch, table, &path)?;
             let no_changes = self.spool.empty()?;
-            (path, _) = self.spool.merge(&linked, &no_changes)?;
+            path = self.spool.merge(&linked, &no_changes)?.0;
         }
         let Some(tracked) = self.tracked.get_mut(name) else {
             return Err(DumpError::new(

@@ -19,8 +19,8 @@ use std::{
 const BATCH_ROWS: usize = 5000;
 const BATCH_LEN: usize = 16 << 20;
 
-/// Maximum number of passes over a table. A later one fills the rows that were locked.
-const PASSES_MAX: usize = 4;
+/// Maximum number of scans of a table. A later one fills the rows that were locked.
+const SCANS_MAX: usize = 4;
 
 /// The settings of the batches.
 pub(super) struct Filler<'f> {
@@ -80,8 +80,8 @@ impl<'f> Filler<'f> {
 
     /// Fills the columns, and leaves only the other work in `part`. `setup` also describes that table.
     pub fn fill(&self, setup: &[u8], part: &mut Part<'_>) -> Result<()> {
-        for pass in 0..PASSES_MAX {
-            let path = part.subject.path.with_extension(format!("unfilled{pass}"));
+        for scan in 0..SCANS_MAX {
+            let path = part.subject.path.with_extension(format!("unfilled{scan}"));
             let filled = self.fill_once(setup, part, &path)?;
             part.filled += filled;
             part.path = path;
