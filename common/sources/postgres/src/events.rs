@@ -22,6 +22,7 @@ mod incident;
 mod logical;
 mod mark;
 mod nearby;
+mod refills;
 mod rows;
 mod scan;
 mod selection;

@@ -32,6 +32,8 @@ pub struct Options {
     pub steps: usize,
     /// Whether the incident was undone before.
     pub is_repeat: bool,
+    /// The tables, as `[DATABASE.]SCHEMA.TABLE`, in which a later transaction updated nearly all rows that were added since.
+    pub updated_since: BTreeSet<Vec<u8>>,
     /// The conflicts file of an earlier undo. Only the rows that it lists are undone.
     pub retry: Option<PathBuf>,
 }
@@ -297,6 +299,11 @@ impl Capture {
                 continue;
             };
             if fs::metadata(&path)?.len() > 0 {
+                let is_updated_since = self
+                    .options
+                    .updated_since
+                    .iter()
+                    .any(|name| tracked.layout.is_named(name));
                 let mut subject = Subject {
                     name: tracked.layout.name,
                     columns: tracked.layout.columns,
@@ -307,6 +314,7 @@ impl Capture {
                     toast: None,
                     is_rewritten: tracked.is_rewritten,
                     is_repeat: self.options.is_repeat || self.options.retry.is_some(),
+                    is_updated_since,
                     sequences: tracked.sequences,
                     path,
                     sample: None,

@@ -85,6 +85,14 @@ impl Table {
         self.columns.iter().find(|column| column.name == name)
     }
 
+    /// Whether `[DATABASE.]SCHEMA.TABLE` is this table or its root. Quotes are ignored, because a scan does not quote keywords.
+    pub fn is_named(&self, qualified: &[u8]) -> bool {
+        let plain = |name: &str| format!(".{name}").replace('"', "");
+        let qualified = plain(&String::from_utf8_lossy(qualified));
+        let mut names = self.root.iter().chain([&self.name]);
+        names.any(|name| qualified.ends_with(&plain(name)))
+    }
+
     /// Whether `later` is the same table in the same file, with at least the same columns. Otherwise, rows may have
     /// changed without a write to their blocks.
     pub fn is_retained_in(&self, later: &Self) -> bool {

@@ -116,6 +116,8 @@ pub(super) struct Subject {
     pub is_rewritten: bool,
     /// Whether an earlier undo may have removed the inserted rows. That includes an earlier retry.
     pub is_repeat: bool,
+    /// Whether a later transaction updated nearly all rows that were added since.
+    pub is_updated_since: bool,
     pub sequences: Vec<serde_json::Value>,
     #[serde(skip)]
     pub path: PathBuf,

@@ -417,13 +417,17 @@ pub(super) fn is_large_part(rows: u64, size: u64) -> bool {
     rows >= LARGE_PART_ROWS && size > 0 && rows >= size / 2
 }
 
+/// Whether this many rows are several, and at least nine tenths of a table.
+pub(super) fn is_nearly_all(rows: u64, size: u64) -> bool {
+    rows.min(size) >= FEW_ROWS && rows >= size - size / 10
+}
+
 /// Whether deleting or updating `rows` of a table with `size` rows is a likely accident. An unknown size is zero.
 /// `threshold` replaces the default rules.
 fn is_mass_change(rows: u64, size: u64, threshold: Option<u64>) -> bool {
-    let is_nearly_all = rows.min(size) >= FEW_ROWS && rows >= size - size / 10;
     match threshold {
         Some(threshold) => rows >= threshold.max(1),
-        None => rows >= MASS_ROWS || is_large_part(rows, size) || is_nearly_all,
+        None => rows >= MASS_ROWS || is_large_part(rows, size) || is_nearly_all(rows, size),
     }
 }
 

@@ -5,6 +5,7 @@ use super::{
     group::Group,
     incident::{Incident, Unresolved},
     nearby::{LeftOut, Nearby, Stamp},
+    refills::Refills,
     selection::{Edge, Selection, is_named},
     steps::Steps,
     versions::Versions,
@@ -45,6 +46,8 @@ pub struct Selected {
     pub missing: Vec<Mark>,
     /// The changed tables, as `DATABASE.SCHEMA.TABLE`.
     pub tables: BTreeSet<Vec<u8>>,
+    /// The `tables` in which a later transaction updated nearly all rows that were added since.
+    pub updated_since: BTreeSet<Vec<u8>>,
 }
 
 impl Selected {
@@ -66,6 +69,7 @@ pub(super) struct Tracker {
     /// The first transaction alone.
     first: Members,
     nearby: Nearby,
+    refills: Refills,
     tables: BTreeSet<Vec<u8>>,
     has_dropped_table: bool,
     before_rebuild: Option<Mark>,
@@ -132,6 +136,9 @@ impl Tracker {
             .database
             .as_ref()
             .is_some_and(|(oid, _)| *oid != commit.database);
+        if !is_elsewhere {
+            self.refills.observe(commit, is_selected);
+        }
         if is_elsewhere {
             self.has_other_database |= is_selected;
         } else if is_selected {
@@ -245,6 +252,7 @@ impl Tracker {
             singles: self.singles,
             covered: self.covered,
             tables: self.tables,
+            updated_since: self.refills.into_updated(),
             commits: self.commits,
             decided_until: self.decided_until,
             has_other_database: self.has_other_database,

@@ -51,6 +51,24 @@ fn a_backfill_is_undone_beside_its_new_column_and_after_a_rename() {
 }
 
 #[test]
+fn an_update_of_all_new_rows_of_an_emptied_table_needs_a_decision() {
+    let protected = start("");
+    let db = &protected.db;
+    db.sql("DELETE FROM users");
+    let id = newest(&protected);
+    db.sql("INSERT INTO users SELECT n, 'new', 2 FROM generate_series(4001, 4020) n");
+    db.sql("UPDATE users SET visits = visits * 100");
+    protected.wait_protected();
+    let unsupported = ErrorKind::Unsupported.exit_code().into();
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        unsupported,
+        "--convert public.users.visits",
+    );
+    assert_eq!(db.sql(INTACT), "0");
+}
+
+#[test]
 fn rows_whose_new_column_has_unknown_values_are_refused() {
     let protected = start("");
     protected

@@ -156,6 +156,25 @@ fn the_other_rows_show_whether_a_column_was_converted() {
 }
 
 #[test]
+fn an_update_of_all_new_rows_of_an_emptied_table_needs_a_decision() {
+    for statement in ["DELETE FROM users", "TRUNCATE users"] {
+        let shop = Shop::start(USERS);
+        let event = &shop.accident(statement);
+        shop.sql("INSERT INTO users SELECT n, 'New', 2 FROM generate_series(4001, 4020) n");
+        shop.sql("UPDATE users SET price = 3 WHERE id = 4001");
+        shop.world.archive_all();
+        let _ = shop.undo(event, &["--dry-run"]).ok();
+        shop.sql("UPDATE users SET price = price * 100");
+        shop.world.archive_all();
+        assert_stops(&shop, event, "--convert public.users.price");
+        let _ = shop
+            .undo(event, &["--yes", "--convert", "name", "--convert", "price"])
+            .ok();
+        assert_eq!(shop.sql("SELECT count(*) FROM users WHERE price = 1"), "3000");
+    }
+}
+
+#[test]
 fn a_migration_keeps_its_record_while_its_objects_stay() {
     let shop = Shop::start(&format!("{USERS} CREATE TABLE applied (number int PRIMARY KEY)"));
     let event =

@@ -138,6 +138,7 @@ pub(super) async fn prepare(
             changes_schema: true,
             steps: 1,
             is_repeat: found.selected.incident.undone_at.is_some(),
+            updated_since: found.selected.updated_since.clone(),
             retry: order.retry.as_ref().map(PathBuf::from),
         },
         found,

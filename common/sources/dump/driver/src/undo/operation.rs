@@ -131,6 +131,7 @@ impl Prepared {
             changes_schema: incident.changes_schema,
             steps: incident.steps.len(),
             is_repeat,
+            updated_since: found.selected.updated_since,
             retry: order.retry.as_ref().map(PathBuf::from),
         };
         let is_recurring = incident.is_recurring;

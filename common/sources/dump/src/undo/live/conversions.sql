@@ -44,6 +44,8 @@ DECLARE
     -- A stream does not record the table's file. Without a TOAST table, any rewrite may therefore be a later one.
     is_rewritten bool := (SELECT coalesce(relfilenode <> (d->>'file')::oid, reltoastrelid <> (d->>'toast')::oid, relfilenode <> oid)
         FROM pg_class WHERE oid = t.rel);
+    -- Without a sample, only the log shows a conversion, and it does not name the columns of an update.
+    is_any_suspect bool := (d->>'is_updated_since')::bool AND (SELECT count(*) < 10 FROM undo_samples WHERE tab = t.tab);
     problem text;
     arguments text[];
 BEGIN
@@ -62,7 +64,7 @@ BEGIN
     SELECT string_agg(quote_ident(name), ', ' ORDER BY place), array_agg(ARRAY['--convert', label || '.' || earlier] ORDER BY place)
     INTO problem, arguments FROM undo_columns LEFT JOIN pg_attribute a ON attrelid = by_oid AND attnum = number
     CROSS JOIN LATERAL (SELECT d->'columns'->(place - 1)->>'name') e (earlier)
-    JOIN jsonb_array_elements(d->'last_columns') l ON l->>'name' = earlier
+    LEFT JOIN jsonb_array_elements(d->'last_columns') l ON l->>'name' = earlier
     LEFT JOIN pg_temp.undo_compare_sample(t) USING (place)
     WHERE tab = t.tab AND role IN ('plain', 'stamp') AND (is_key OR d->'changed' ? earlier) AND NOT d->'converted' ? earlier AND CASE
         -- A value was renamed, or less than a fifth are as they were. Rows disappear and timestamps change for other reasons.
@@ -70,12 +72,17 @@ BEGIN
             AND NOT is_key AND role = 'plain' AND NOT d->'successors' ? earlier THEN true
         -- Nine tenths of several values are as they were.
         WHEN different >= 3 AND retained * 10 >= different * 9 THEN false
+        WHEN is_any_suspect AND NOT (is_key AND t.has_key) AND role = 'plain' AND d->'changed' ? earlier
+            AND NOT d->'successors' ? earlier THEN true
         -- A change of type that rewrites the table may have a USING clause. One between integer types always rewrites it.
         -- Otherwise, the transaction that gave the table or its indexes their files has also altered the column.
         ELSE a.attnum IS NOT NULL AND (
             type <> (l->>'type_oid')::oid AND ARRAY[type, (l->>'type_oid')::oid] <@ '{int2,int4,int8}'::regtype[]::oid[]
             OR is_rewritten AND EXISTS (SELECT FROM pg_class r WHERE r.xmin = a.xmin
                 AND (r.oid = t.rel OR r.oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = t.rel)))) END;
+    IF is_any_suspect AND array_length(arguments, 1) > 1 THEN
+        problem := 'some of ' || problem;
+    END IF;
     IF problem IS NOT NULL THEN
         PERFORM pg_temp.undo_refuse(label, format('a later migration or update has rewritten %s, and may have converted the values; '
             'if they have kept their meaning and unit, the undo can use the earlier values; otherwise, first reverse the conversion', problem), ARRAY(SELECT unnest(arguments)));
