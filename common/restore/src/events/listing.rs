@@ -102,7 +102,7 @@ impl Listing {
     pub fn has_conflicts(&self, entry: &Entry) -> bool {
         let id = entry.event.id;
         let undone_at = self.undos.time_of(id, entry.transactions, entry.ended_at);
-        undone_at.is_some() && self.undos.partial_time_of(id, undone_at, |_| false).is_some()
+        undone_at.is_some() && self.undos.conflicts_time_of(id).is_some()
     }
 
     /// Sets the time at which an incident was undone, completely or partly.

@@ -4,14 +4,15 @@
 //! | --- | --- |
 //! | `ID`, `ID --single` | The incident, or the transaction. Version 0.3.0 writes and reads only these. |
 //! | `ID until TIME` | The incident, unless it continued after this time |
-//! | `ID part` | Some changes of the event remain, such as conflicts or other columns |
-//! | `ID rest` | A retry has undone the last conflicts |
+//! | `ID part` | Some changes of the event remain, such as other columns, until its next complete undo |
+//! | `ID conflicts HASH` | Conflicts remain in the table or object whose name has this hash, until they are compared again |
+//! | `ID rest HASH`, `ID rest` | A retry has compared those conflicts again, or an undo has compared all changes |
 //! | `pg-!TABLE` | A table that was skipped |
 //! | `pg-=A,B,…` | The commits at the hexadecimal positions A, A + B, and so on |
 
 use holdfast_core::UnixMillis;
 use holdfast_job::{event::EventId, wal::Lsn};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const SKIPPED_PREFIX: &str = "pg-!";
 const COMMITS_PREFIX: &str = "pg-=";
@@ -112,9 +113,44 @@ impl Undos {
         format!("{id} part")
     }
 
-    /// The marker which states that the conflicts of an event are undone too.
+    /// The marker which states that an undo has skipped conflicts in a table or object.
+    pub fn marker_of_conflicts(id: &str, name: &str) -> String {
+        format!("{id} conflicts {}", hash_of(name))
+    }
+
+    /// The marker which states that a retry has compared the conflicts in a table or object again.
+    pub fn marker_of_retried(id: &str, name: &str) -> String {
+        format!("{id} rest {}", hash_of(name))
+    }
+
+    /// The marker which states that an undo has compared all changes of an event, and so all earlier conflicts.
     pub fn marker_of_rest(id: &str) -> String {
         format!("{id} rest")
+    }
+
+    /// The IDs of the events that these markers name.
+    pub fn events_of<'m>(markers: impl IntoIterator<Item = &'m String>) -> BTreeSet<&'m str> {
+        let words = markers.into_iter().filter_map(|marker| marker.split(' ').next());
+        words.filter(|word| word.parse::<EventId>().is_ok()).collect()
+    }
+
+    /// When an undo of an event last skipped conflicts that still remain.
+    pub(super) fn conflicts_time_of(&self, id: EventId) -> Option<UnixMillis> {
+        let rest = Self::marker_of_rest(&id.to_string());
+        let compared_at = |hash: &str| {
+            let retried_at = self.events.get(&format!("{rest} {hash}"));
+            retried_at.max(self.events.get(&rest)).copied()
+        };
+        self.starting_with(format!("{id} conflicts "))
+            .filter(|(hash, at)| Some(*at) >= compared_at(hash))
+            .map(|(_, at)| at)
+            .max()
+    }
+
+    /// The markers that have a prefix, each without it and with its time.
+    fn starting_with(&self, prefix: String) -> impl Iterator<Item = (&str, UnixMillis)> {
+        let following = self.events.range(prefix.clone()..);
+        following.map_while(move |(marker, at)| Some((marker.strip_prefix(prefix.as_str())?, *at)))
     }
 
     /// The time of the last undo of an event, if changes remain. `undone_at` is the result of [`Self::time_of`], and
@@ -125,13 +161,15 @@ impl Undos {
         undone_at: Option<UnixMillis>,
         has_table: impl Fn(&str) -> bool,
     ) -> Option<UnixMillis> {
-        let id = id.to_string();
-        let completed_at = undone_at.max(self.events.get(&Self::marker_of_rest(&id)).copied());
-        let part_at = self.events.get(&Self::marker_of_part(&id)).copied();
+        let text = id.to_string();
+        let rests = self.starting_with(Self::marker_of_rest(&text));
+        let completed_at = undone_at.max(rests.map(|(_, at)| at).max());
+        let part_at = self.events.get(&Self::marker_of_part(&text)).copied();
         let has_skipped = (self.skipped.iter()).any(|(table, at)| Some(*at) == undone_at && has_table(table));
-        part_at
+        let left_at = part_at
             .filter(|at| Some(*at) >= completed_at)
-            .or(undone_at.filter(|_| has_skipped))
+            .max(self.conflicts_time_of(id));
+        left_at.max(undone_at.filter(|_| has_skipped || left_at.is_some()))
     }
 
     /// Whether the undo of an incident has listed its commits.
@@ -140,9 +178,47 @@ impl Undos {
     }
 }
 
+/// The FNV-1a hash of a name. Unlike the name, it fits into a marker, and is the same in every encoding.
+fn hash_of(name: &str) -> String {
+    let hash = name.bytes().fold(0xCBF2_9CE4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3)
+    });
+    format!("{hash:X}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn conflicts_remain_until_they_are_compared_again() {
+        let id: EventId = "pg-1-10-AB".parse().unwrap();
+        let text = id.to_string();
+        let conflicts = |name: &str| Undos::marker_of_conflicts(&text, name);
+        let retried = |name: &str| Undos::marker_of_retried(&text, name);
+        let runs = [
+            (vec![text.clone(), conflicts("a")], Some(1)),
+            // A table that was skipped follows.
+            (vec![text.clone()], Some(2)),
+            (vec![text.clone(), conflicts("b")], Some(3)),
+            (vec![retried("b")], Some(3)),
+            (vec![retried("a"), conflicts("a")], Some(5)),
+            (vec![retried("a")], None),
+            (
+                vec![text.clone(), Undos::marker_of_rest(&text), conflicts("a")],
+                Some(7),
+            ),
+            (vec![text.clone(), Undos::marker_of_rest(&text)], None),
+        ];
+        let mut undos = Undos::default();
+        for (at, (markers, expected)) in (1..).zip(runs) {
+            for marker in markers {
+                undos.add(marker, at);
+            }
+            let undone_at = undos.time_of(id, 1, 0);
+            assert_eq!(undos.partial_time_of(id, undone_at, |_| false), expected, "{at}");
+        }
+    }
 
     #[test]
     fn an_undo_is_partial_until_the_rest_follows() {

@@ -370,7 +370,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
             };
             message!(
                 "note: an undo skipped conflicts, so resolve them first; if it ran with --into and wrote them to \
-                 another file, repeat that command with --retry FILE"
+                 another file, repeat that command with --retry FILE; if several undos did, retry the file of each"
             );
             message!("next: holdfastctl undo {source} {} --retry {file}{into}", row.id);
             message!("or: {restore} --to DIR");

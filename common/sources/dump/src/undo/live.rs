@@ -1,6 +1,7 @@
 //! Reverts the net changes on the target in one transaction. The logic is in the SQL files of live/.
 
 mod online;
+mod record;
 
 use super::{
     bulk::Updates,
@@ -15,14 +16,9 @@ use super::{
 };
 use crate::{Client, DumpError, Result, side_effects, sql::literal};
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_job::{
-    event::EventId,
-    undo::{EXAMPLES_MAX, Item, Outcome},
-};
-use holdfast_restore::events::Undos;
+use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeSet,
     fs::{File, OpenOptions},
     io::{BufRead, BufReader, BufWriter, Write},
     os::unix::fs::OpenOptionsExt as _,
@@ -138,6 +134,19 @@ struct Work<'c> {
 #[derive(Deserialize)]
 struct ListedConflict {
     change: Option<String>,
+    #[serde(alias = "object")]
+    table: Option<String>,
+}
+
+impl ListedConflict {
+    /// Parses a line of the file at `path`.
+    fn parse(line: &[u8], path: &Path) -> Result<Self> {
+        let is_token = |change: &str| change.bytes().all(|byte| byte.is_ascii_hexdigit());
+        serde_json::from_str::<Self>(&String::from_utf8_lossy(line))
+            .ok()
+            .filter(|listed| listed.change.as_deref().is_none_or(is_token))
+            .ok_or_else(|| DumpError::invalid(format!("{} is not a conflicts file", path.display())))
+    }
 }
 
 /// The first line of the script's output.
@@ -281,12 +290,11 @@ impl Changes {
                 }
                 // Without COMMIT, the end of the input rolls the transaction back.
                 if run.commit && (run.skip_conflicts || outcome.conflicts() == 0) {
-                    // The user may have resolved all conflicts by hand.
-                    let ends_retries = self.retry.is_some() && outcome.conflicts() == 0;
                     let has_changes = outcome.changed() > 0 || !work.schema.before_rows.is_empty();
-                    if has_changes || work.has_begun || ends_retries {
+                    // Before a retry, the user may have resolved conflicts by hand.
+                    if has_changes || work.has_begun || self.retry.is_some() {
                         is_marked = true;
-                        for text in self.markers(work, choices, outcome.conflicts() > 0) {
+                        for text in self.markers(work, choices, &outcome)? {
                             writeln!(script, "{}", marker::statement(&text))?;
                         }
                     }
@@ -305,31 +313,6 @@ impl Changes {
             outcome.notes.extend(marker::archive(target));
         }
         Ok(outcome)
-    }
-
-    /// The markers of a committed undo.
-    fn markers(&self, work: &Work<'_>, choices: &Choices, has_conflicts: bool) -> Vec<String> {
-        // No transaction is undone completely, so a later undo must select them all again.
-        if work.selection.is_partial {
-            return self.event_ids(choices).map(Undos::marker_of_part).collect();
-        }
-        let mut markers = choices.markers.clone();
-        if markers.is_empty() {
-            markers.push(self.event.clone());
-        }
-        if has_conflicts {
-            markers.extend(self.event_ids(choices).map(Undos::marker_of_part));
-        } else if self.retry.is_some() {
-            markers.extend(self.event_ids(choices).map(Undos::marker_of_rest));
-        }
-        markers
-    }
-
-    /// The IDs of the events that the undo covers.
-    fn event_ids<'c>(&'c self, choices: &'c Choices) -> impl Iterator<Item = &'c str> {
-        let markers = choices.markers.iter().chain([&self.event]);
-        let words = markers.filter_map(|marker| marker.split(' ').next());
-        BTreeSet::from_iter(words.filter(|word| word.parse::<EventId>().is_ok())).into_iter()
     }
 
     /// Writes the script that begins a transaction, and describes the options and the tables.
@@ -515,15 +498,8 @@ impl Changes {
 fn send_retried(script: &mut impl Write, path: &Path) -> Result<()> {
     script.write_all(b"COPY undo_retried FROM STDIN;\n\\N\n")?;
     for line in read::open(path)?.split(b'\n') {
-        let invalid = || DumpError::invalid(format!("{} is not a conflicts file", path.display()));
-        let listed: ListedConflict =
-            serde_json::from_str(&String::from_utf8_lossy(&line?)).map_err(|_| invalid())?;
-        match listed.change {
-            Some(change) if change.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-                writeln!(script, "{change}")?
-            }
-            Some(_) => return Err(invalid()),
-            None => {}
+        if let Some(change) = ListedConflict::parse(&line?, path)?.change {
+            writeln!(script, "{change}")?;
         }
     }
     Ok(script.write_all(b"\\.\n")?)

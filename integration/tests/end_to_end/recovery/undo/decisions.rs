@@ -158,3 +158,32 @@ fn a_preview_locks_no_row_and_the_undo_gives_way() {
         "paid|7"
     );
 }
+
+#[test]
+fn skipped_conflicts_outlast_the_undo_of_a_skipped_table() {
+    let shop = Shop::start(&format!(
+        "{ACCOUNTS} CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1)"
+    ));
+    let event = &shop.accident("DELETE FROM accounts; DELETE FROM notes");
+    shop.sql("INSERT INTO accounts VALUES (1, 'later')");
+    let _ = shop
+        .undo(event, &["--yes", "--skip-table", "notes", "--skip-conflicts"])
+        .ok();
+    shop.world.archive_all();
+    let _ = shop.undo(event, &["--yes"]).ok();
+    assert_eq!(shop.sql("TABLE notes"), "1");
+    assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
+
+    shop.sql("DELETE FROM accounts WHERE id = 1");
+    let cluster = &shop.world.cluster;
+    let advice = cluster.ctl(["events", SOURCE]).ok().stderr;
+    let command = advice
+        .lines()
+        .find_map(|line| line.strip_prefix("next: holdfastctl "));
+    let url = shop.url();
+    let words = command.expect(&advice).split(' ');
+    let words = words.map(|word| if word == "URL" { url.as_str() } else { word });
+    let _ = cluster.ctl(words.chain(["--yes"])).ok();
+    assert_eq!(shop.sql("SELECT plan FROM accounts WHERE id = 1"), "paid");
+    assert!(shop.events(&[])[0]["undone_at"].is_string());
+}

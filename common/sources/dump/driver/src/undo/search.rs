@@ -204,7 +204,14 @@ impl Rest {
             return vec![Undos::RETRY.into()];
         }
         let skipped = self.skipped.iter().map(|table| Undos::marker_of_skipped(table));
-        skipped.chain(of_transactions).collect()
+        let mut markers = Vec::from_iter(skipped);
+        // Any other undo may leave out the conflicts that an earlier one has skipped.
+        if self.skip_tables.is_empty() && !self.needs_scan && !order.single && order.exclude.is_empty() {
+            let events = Undos::events_of(&of_transactions);
+            markers.extend(events.into_iter().map(Undos::marker_of_rest));
+        }
+        markers.extend(of_transactions);
+        markers
     }
 }
 
