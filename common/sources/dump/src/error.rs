@@ -129,6 +129,8 @@ pub struct DumpError {
     failures: Vec<Failure>,
     /// The arguments with which a repetition of the command would continue.
     arguments: Vec<String>,
+    /// Whether a part of the work is committed, and only a repetition of the command completes it.
+    is_unfinished: bool,
 }
 
 impl DumpError {
@@ -142,6 +144,7 @@ impl DumpError {
             is_unexplained: false,
             failures: Vec::new(),
             arguments: Vec::new(),
+            is_unfinished: false,
         }
     }
 
@@ -161,6 +164,18 @@ impl DumpError {
     /// The arguments of the proposed decision, if there is one.
     pub fn arguments(&self) -> &[String] {
         &self.arguments
+    }
+
+    pub(crate) fn unfinished(self) -> Self {
+        Self {
+            is_unfinished: true,
+            ..self
+        }
+    }
+
+    /// Whether a part of the work is committed, and only a repetition of the command completes it.
+    pub fn is_unfinished(&self) -> bool {
+        self.is_unfinished
     }
 
     /// An error for a request that conflicts with the current state.
@@ -295,6 +310,7 @@ impl DumpError {
             is_unexplained: cause.is_none(),
             failures: Vec::new(),
             arguments: Vec::new(),
+            is_unfinished: false,
         })
     }
 }

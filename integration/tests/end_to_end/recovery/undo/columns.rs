@@ -224,6 +224,10 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
         stopped.stderr.contains("not null public.users.phone"),
         "{stopped:?}"
     );
+    assert!(
+        stopped.stderr.contains("continues the undo") && !stopped.stderr.contains("holdfastctl restore"),
+        "{stopped:?}"
+    );
     assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
 
     // The other constraints were committed one by one.

@@ -11,7 +11,10 @@ use holdfast_core::{ErrorKind, Fault};
 use holdfast_driver_postgres::restore::{
     NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };
-use holdfast_dump::undo::{Choices, Options, Run};
+use holdfast_dump::{
+    DumpError,
+    undo::{Choices, Options, Run},
+};
 use holdfast_job::undo::{Order, Report};
 use holdfast_restore::{RestoreError, undo::Phase};
 use std::{
@@ -21,6 +24,8 @@ use std::{
 };
 
 const DEFAULT_LOCK_TIMEOUT_MS: u64 = 5000;
+const UNFINISHED_HINT: &str = "repeat the command, which continues the undo; until it finishes, the restored columns may \
+    lack values, and updates that set them to NULL or their default fail";
 
 /// An order whose changes are known.
 pub(super) struct Prepared {
@@ -215,6 +220,7 @@ impl Prepared {
             .err()
             .map(|error| error.arguments().to_vec())
             .unwrap_or_default();
+        let is_unfinished = outcome.as_ref().is_err_and(DumpError::is_unfinished);
         report.outcome = outcome.map_err(|error| match Fault::from(RestoreError::from(error)) {
             fault if !arguments.is_empty() => advice.about_decision(fault, &self.order, &arguments),
             fault if fault.kind == ErrorKind::Timeout => fault.with_hint(
@@ -223,6 +229,7 @@ impl Prepared {
             // The commit may have reached the server.
             fault if commit && self.order.is_in_wal() && matches!(fault.kind, ErrorKind::Unavailable | ErrorKind::Interrupted) => fault.with_hint(
                 "the undo's last transaction is either complete or rolled back; to be certain, run SELECT pg_switch_wal() and repeat the command"),
+            fault if is_unfinished => fault.with_hint(UNFINISHED_HINT),
             fault => advice.add_to(fault),
         })?;
         report.outcome.notes.extend_from_slice(&self.report.outcome.notes);

@@ -91,12 +91,15 @@ impl Changes {
             }
             let names = outcome.items.iter().filter(|item| item.conflicts > 0);
             Err(DumpError::conflict(format!(
-                "later changes conflict with {}; resolve that and repeat the command, or add --skip-conflicts",
+                "later changes conflict with {}; resolve that, or add --skip-conflicts",
                 list(names.map(|item| item.name.clone()))
             )))
         };
-        finish(&mut work)
-            .map_err(|error| error.context("the dropped columns are back, but the rest of the undo stopped"))
+        finish(&mut work).map_err(|error| {
+            error
+                .unfinished()
+                .context("the dropped columns are back, but the rest of the undo stopped")
+        })
     }
 }
 
