@@ -38,7 +38,8 @@ pub struct Incident {
     pub tables: BTreeSet<TableName>,
     /// The tables with a change by any of the transactions that is not stored.
     pub skipped: BTreeMap<TableName, SkipReason>,
-    /// The tables that the selected ones may have changed while those were not streamed.
+    /// The tables that the selected ones may have changed while those were not streamed. For drops, the names under which
+    /// their tables may have been changed before.
     pub omitted: BTreeSet<TableName>,
     /// What was created, altered or dropped in its windows or the one before, and may belong to the same migration. The
     /// stream names only tables, so it cannot show that all of that is gone again.
@@ -149,6 +150,8 @@ pub struct IncidentSearch {
     /// The drops of the current window, and those of the windows with a selected one.
     window: Vec<(Transaction, Vec<DroppedObject>)>,
     drops: Vec<(Transaction, Vec<DroppedObject>)>,
+    /// The omitted tables that the drops of the current window note.
+    aliases: BTreeSet<TableName>,
     /// The offsets of the last two `Vouch` entries before the first selected commit.
     vouches: [u64; 2],
     /// The offset of the last note on changed definitions.
@@ -288,6 +291,7 @@ impl IncidentSearch {
         };
         if !drops.is_empty() {
             self.window.push((transaction, drops));
+            self.aliases.extend(omitted);
             return Ok(());
         }
         let is_within = self.commits.first() <= Some(&commit) && Some(&commit) <= self.commits.last();
@@ -320,9 +324,11 @@ impl IncidentSearch {
 
     fn end_window(&mut self) {
         let window = std::mem::take(&mut self.window);
+        let aliases = std::mem::take(&mut self.aliases);
         if window.iter().any(|(transaction, _)| transaction.is_selected) {
             self.found.is_mixed |= !self.drops.is_empty();
             self.drops.extend(window);
+            self.found.omitted.extend(aliases);
         }
     }
 }

@@ -37,6 +37,7 @@ pub enum Note {
     },
     /// The open transaction changed a table that is not streamed under this name, because it is excluded, new, renamed or
     /// was unlogged. A restore does not need those changes, but an undo does. Version 0.4.0 does not record this.
+    /// After `Dropped`, it is a name under which a table of the window's drops may have been changed.
     Omitted(TableName),
     /// The open transaction dropped these objects. It has no changes, and repeats an earlier commit of its window.
     Dropped(Vec<DroppedObject>),

@@ -28,6 +28,8 @@ const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relnam
             * current_setting('block_size')::int8,
         'rows', greatest(0, reltuples::int8, pg_stat_get_live_tuples(c.oid)),
         'named_by', (SELECT t.xmin::text::int8 FROM pg_type t WHERE t.oid = reltype AND age(t.xmin) <= age(n.xmin)),
+        'first_name', (SELECT substring(i.relname::text FROM '^(.*)_pkey[0-9]*$') FROM pg_index p JOIN pg_class i ON i.oid = p.indexrelid
+            WHERE p.indrelid = c.oid AND p.indisprimary),
         'storage', concat_ws(' ', relpersistence, reltoastrelid, relreplident, indkey, (SELECT p.indkey FROM pg_index p WHERE p.indrelid = c.oid AND p.indisprimary)),
         'constraints', concat(ARRAY(SELECT indexrelid FROM pg_index u WHERE u.indrelid = c.oid AND u.indisvalid ORDER BY 1),
             ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND convalidated AND contype <> 'f' ORDER BY 1)),
@@ -94,6 +96,9 @@ pub(super) struct Table {
     /// The transaction that created or last renamed it, unless its schema may have been renamed later.
     #[serde(default)]
     pub named_by: Option<u32>,
+    /// The name that it had when its primary key was created, if the default name of that key shows it.
+    #[serde(default)]
+    pub first_name: Option<String>,
     /// Its persistence, TOAST table, replica identity and primary key.
     pub storage: String,
     /// Identifies its indexes and its constraints other than foreign keys.

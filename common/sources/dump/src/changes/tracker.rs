@@ -443,6 +443,9 @@ impl Tracker {
         }
         if open.is_stored {
             for key in &open.omitted {
+                if let Some(table) = self.window.unknown_tables.get_mut(key) {
+                    table.first_lsn.get_or_insert(lsn);
+                }
                 self.note(&Note::Omitted(TableName::from_key(key)))?;
             }
             self.encoder.push(&Entry::Commit { lsn, time_us });

@@ -20,13 +20,22 @@ pub(super) struct Commit {
     pub is_empty: bool,
 }
 
+/// The changes to a name that no table had at the last `Vouch`.
+#[derive(Default)]
+pub(super) struct UnknownTable {
+    /// The approximate number of its rows.
+    pub rows: u64,
+    /// The end of the first commit that changed it.
+    pub first_lsn: Option<u64>,
+}
+
 #[derive(Default)]
 pub(super) struct Window {
     commits: Vec<Commit>,
     /// Whether a change named an unknown table, which may have existed only within the window.
     pub has_unknown_table: bool,
-    /// The approximate number of rows of the first of those tables, by their keys.
-    pub unknown_tables: BTreeMap<Vec<u8>, u64>,
+    /// The first of those tables, by their keys.
+    pub unknown_tables: BTreeMap<Vec<u8>, UnknownTable>,
     /// By a table's position in the schema, the values of its columns that may contain labels. `None` if they are too many
     /// or too long.
     labels: BTreeMap<usize, Option<BTreeSet<Vec<u8>>>>,
@@ -39,10 +48,10 @@ impl Window {
     }
 
     pub fn note_unknown_table(&mut self, key: &[u8], operation: Operation) {
-        if let Some(rows) = self.unknown_tables.get_mut(key) {
-            *rows = rows_after(*rows, operation);
+        if let Some(table) = self.unknown_tables.get_mut(key) {
+            table.rows = rows_after(table.rows, operation);
         } else if self.unknown_tables.len() < UNKNOWN_MAX {
-            self.unknown_tables.insert(key.to_vec(), rows_after(0, operation));
+            self.unknown_tables.entry(key.to_vec()).or_default().rows = rows_after(0, operation);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Tests the undo of several transactions, and of altered tables, in a logical stream.
 
-use super::{ALLOW_UNDO, Protected};
+use super::{AGENT, ALLOW_UNDO, Protected};
 use crate::sources::redis::assert_reports;
 use holdfast_core::ErrorKind;
 
@@ -162,6 +162,31 @@ fn a_swap_with_a_nearly_empty_table_is_a_drop() {
          DROP TABLE users; ALTER TABLE fresh RENAME TO users",
     );
     assert_eq!(protected.incidents(&[]).pop().unwrap()["kind"], "drop-table");
+    let preview = protected.undo(&newest(&protected), &["--dry-run"]);
+    assert!(
+        !preview.stderr.contains("--skip-table public.fresh"),
+        "{preview:?}"
+    );
+}
+
+#[test]
+fn a_dropped_table_that_was_changed_under_another_name_needs_a_decision() {
+    let mut protected = start("");
+    protected.cluster.kill_agent(AGENT);
+    protected.db.sql(
+        "BEGIN; ALTER TABLE users RENAME TO people; COMMIT;
+         BEGIN; UPDATE people SET visits = 1 WHERE id = 1; COMMIT; DROP TABLE people",
+    );
+    protected.cluster.start_agent(AGENT, None);
+    let id = newest(&protected);
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        ErrorKind::Unsupported.exit_code().into(),
+        "--skip-table public.people",
+    );
+    assert_eq!(protected.db.sql("SELECT to_regclass('users') IS NULL"), "t");
+    let _ = protected.undo(&id, &["--yes", "--skip-table=public.people"]).ok();
+    assert_eq!(protected.db.sql(INTACT), "2700");
 }
 
 #[test]

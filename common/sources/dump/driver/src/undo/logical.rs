@@ -45,6 +45,8 @@ const DROP_NOTE: &str = "the result is unverified, because drops are inferred fr
 const REDEFINED: &str = "its definition changed around that time, so its earlier rows cannot be determined";
 const OMITTED: &str = "the stream lacks the incident's changes to it, because it is excluded, or was created, renamed or \
     moved around that time";
+const ALIAS: &str = "the stream lacks its changes, and this may be a later name of the table that was dropped or lost a \
+    column; skip it only if it was created as another table, or if those changes may be lost";
 
 /// A connection to the live database of an event.
 pub(super) struct Target {
@@ -269,11 +271,12 @@ impl Task {
     /// Fails unless every omitted table is skipped. The result does not name them, because the scratch server may lack them.
     fn capture_options(&self) -> holdfast_dump::Result<Options> {
         let incident = &self.found.incident;
+        let reason = if incident.drops.is_empty() { OMITTED } else { ALIAS };
         let mut options = self.options.clone();
         for table in &incident.omitted {
             let is_named = |name: &String| qualified(name) == table.quoted();
             if !options.skip_tables.iter().any(is_named) {
-                return Err(DumpError::unsupported(format!("{}: {OMITTED}", table.quoted())));
+                return Err(DumpError::unsupported(format!("{}: {reason}", table.quoted())));
             }
             if !incident.tables.contains(table) {
                 options.skip_tables.retain(|name| !is_named(name));

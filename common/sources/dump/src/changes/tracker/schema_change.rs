@@ -5,7 +5,7 @@ use crate::changes::{
     Entry,
     difference::{Affected, Difference},
     layout::Layout,
-    note::{ChangedTable, DroppedObject, Note},
+    note::{ChangedTable, DroppedObject, Note, TableName},
     range::End,
     schema::{Schema, Table},
     window::Commit,
@@ -77,6 +77,8 @@ impl Tracker {
         })?;
         let remaining = BTreeMap::from_iter(schema.tables.iter().map(|table| (table.oid, table)));
         let mut drops = BTreeMap::<u64, (Commit, Vec<DroppedObject>)>::new();
+        let mut aliases = BTreeSet::<Vec<u8>>::new();
+        let untraced = self.untraced_names(&earlier, schema);
         let swapped = self.swapped(&earlier, schema, &difference);
         for (_, affected) in difference.iter().filter(|(key, _)| !swapped.contains(*key)) {
             let mut objects = affected.dropped(&remaining, schema);
@@ -97,6 +99,10 @@ impl Tracker {
                 .max_by_key(|commit| commit.lsn);
             let commit = known.or_else(|| self.window.likely_drop(last_xid, &definers));
             if let Some(commit) = commit {
+                if let Some(before) = affected.before {
+                    let after = remaining.get(&before.oid).copied();
+                    aliases.extend(self.aliases(before, after, &untraced, commit.lsn));
+                }
                 drops
                     .entry(commit.lsn)
                     .or_insert((commit, Vec::new()))
@@ -113,6 +119,10 @@ impl Tracker {
         {
             self.encoder.push(&Entry::Begin { xid });
             self.note(&Note::Dropped(objects))?;
+            // The drops of a window are undone together, so the first one notes these for all.
+            for key in std::mem::take(&mut aliases) {
+                self.note(&Note::Omitted(TableName::from_key(&key)))?;
+            }
             self.encoder.push(&Entry::Commit { lsn, time_us });
         }
         // Only a whole dump has large objects.
@@ -136,6 +146,54 @@ impl Tracker {
         Ok(true)
     }
 
+    /// The keys of the unknown tables whose changes cannot be attributed to a table that still exists.
+    fn untraced_names(&self, earlier: &Schema, later: &Schema) -> BTreeSet<Vec<u8>> {
+        let namers = BTreeSet::from_iter(later.tables.iter().filter_map(|table| table.named_by));
+        let namings = self.window.find(&namers);
+        let named_at = BTreeMap::from_iter(namings.iter().map(|commit| (commit.xid, commit.lsn)));
+        let earlier_oids = BTreeSet::from_iter(earlier.tables.iter().map(|table| table.oid));
+        let mut untraced = BTreeSet::from_iter(self.window.unknown_tables.keys().cloned());
+        for table in &later.tables {
+            let key = table.name().key();
+            // The changes before a table got its name were those of another one.
+            let named_lsn = table.named_by.and_then(|xid| named_at.get(&xid).copied());
+            let unknown = self.window.unknown_tables.get(&key);
+            if unknown.is_some_and(|unknown| named_lsn <= unknown.first_lsn) {
+                untraced.remove(&key);
+            }
+            if let Some(name) = &table.first_name
+                && *name != table.name
+                && !earlier_oids.contains(&table.oid)
+            {
+                untraced.remove(format!("{}\0{name}", table.schema).as_bytes());
+            }
+        }
+        untraced
+    }
+
+    /// The keys under which a table may have been changed before it or its columns were dropped, because the plugin
+    /// identifies a table only by its name. `after` is the table if it remains. Otherwise, `drop_lsn` is only an
+    /// estimate, so later changes count too.
+    fn aliases(
+        &self,
+        before: &Table,
+        after: Option<&Table>,
+        untraced: &BTreeSet<Vec<u8>>,
+        drop_lsn: u64,
+    ) -> Vec<Vec<u8>> {
+        let mut keys = Vec::from_iter(untraced.iter().cloned());
+        let Some(after) = after else { return keys };
+        if after.key == before.key && after.named_by == before.named_by {
+            return Vec::new();
+        }
+        keys.push(after.name().key());
+        keys.retain(|key| {
+            let unknown = self.window.unknown_tables.get(key);
+            unknown.is_some_and(|unknown| unknown.first_lsn <= Some(drop_lsn))
+        });
+        keys
+    }
+
     /// The keys of the tables whose place was taken by a table that had been filled under another name, with at least as
     /// many columns and half as many rows. Such a swap is routine, unlike a table that is dropped and created again.
     fn swapped<'s>(
@@ -147,10 +205,10 @@ impl Tracker {
         let rows_of = |table: &Table| self.tables.get(&table.name().key()).map_or(0, |known| known.rows);
         // A table that was created and renamed within the window shows only as changes to a name that is gone.
         let mut vanished = Vec::new();
-        for (key, rows) in &self.window.unknown_tables {
+        for (key, unknown) in &self.window.unknown_tables {
             let key = hex::encode(key);
             if later.tables.iter().all(|table| table.key != key) {
-                vanished.push(*rows);
+                vanished.push(unknown.rows);
             }
         }
         vanished.sort_unstable();

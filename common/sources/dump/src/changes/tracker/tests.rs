@@ -172,15 +172,16 @@ fn a_change_is_stored_or_ignored_or_noted_as_skipped() {
 
 /// The items after the transaction 7, which is empty, when a probe finds a changed schema.
 fn after_change(change: impl FnOnce(&mut Vec<Table>)) -> String {
+    after_insertion("excluded_", change)
+}
+
+/// As [`after_change`], and the transaction 6 inserts into this table.
+fn after_insertion(table: &str, change: impl FnOnce(&mut Vec<Table>)) -> String {
     let (mut tracker, mut later) = (tracker(), schema());
     later.fingerprint = "later".into();
     change(&mut later.tables);
-    commit(
-        &mut tracker,
-        6,
-        &["table public.excluded_: INSERT: id[integer]:1"],
-    )
-    .unwrap();
+    let insertion = format!("table public.{table}: INSERT: id[integer]:1");
+    commit(&mut tracker, 6, &[&insertion]).unwrap();
     commit(&mut tracker, 7, &[]).unwrap();
     let marker = mark(&mut tracker, 9, "nonce 1 1").unwrap();
     tracker.observe(&Arc::new(
@@ -210,6 +211,45 @@ fn a_schema_change_copies_only_the_affected_tables_and_dates_the_drops() {
         after_change(drop_column),
         "changed keyed|begin|dropped note|commit 6|copy keyed|copy definitions"
     );
+}
+
+#[test]
+fn a_drop_notes_the_names_that_its_table_may_have_had() {
+    let is_noted = |change: &dyn Fn(&mut Table)| {
+        let items = after_insertion("new", |tables| change(&mut tables[0]));
+        let (_, drop) = items.split_once("|dropped ").unwrap();
+        drop.contains("omitted public.new")
+    };
+    let replace = |table: &mut Table| {
+        table.oid = 100;
+        table.schema = "public".into();
+    };
+    let rename = |table: &mut Table, xid: u32| {
+        table.key = hex::encode("public\0new");
+        table.named_by = Some(xid);
+    };
+    let drop_column = |table: &mut Table| {
+        table.columns.remove(&2);
+        table.dropped_by = [(2, 7)].into();
+        table.xids = [7].into();
+    };
+    assert!(is_noted(&replace));
+    assert!(!is_noted(&|table: &mut Table| {
+        replace(table);
+        table.first_name = Some("new".into());
+    }));
+    for (xid, is_later) in [(6, false), (7, true)] {
+        let is_alias = is_noted(&|table: &mut Table| {
+            replace(table);
+            rename(table, xid);
+        });
+        assert_eq!(is_alias, is_later);
+    }
+    assert!(!is_noted(&drop_column));
+    assert!(is_noted(&|table: &mut Table| {
+        rename(table, 6);
+        drop_column(table);
+    }));
 }
 
 #[test]
