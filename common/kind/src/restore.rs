@@ -14,6 +14,9 @@ pub struct Restore {
     pub replays_stream: bool,
     /// Whether `accept_loss` in a plan also permits a snapshot that has an anomaly or has lost data.
     pub accept_loss_permits_suspect: bool,
+    /// Whether the kind's restorer refuses a state that has lost most of its data. The options of its job then include
+    /// `accept_suspect` if the step permits that state.
+    pub refuses_suspect: bool,
     /// The options of a drill's job, given the step that a real recovery runs.
     pub drill_options: fn(&Step<'_>) -> Option<Value>,
     /// The topic `holdfastctl help restore KIND`.
@@ -29,6 +32,7 @@ impl Restore {
         server: None,
         replays_stream: false,
         accept_loss_permits_suspect: true,
+        refuses_suspect: false,
         drill_options: |_| None,
         help: Help::DEFAULT,
         console: Console::DEFAULT,

@@ -107,6 +107,8 @@ pub struct Request<'a> {
     pub dump: &'a DumpArgs,
     /// `--start`.
     pub start: bool,
+    /// `--accept-loss`.
+    pub accept_loss: bool,
     /// `--server-options`.
     pub server_options: Option<&'a str>,
     /// Whether an agent restores. `--into` then names a section of its `agent.toml`.

@@ -19,9 +19,6 @@ pub struct ReplayOptions {
     /// Set if the caller does not know whether the snapshot is a base for replay. If it is not, only the snapshot is
     /// restored, unless that would miss `until` for a continuous source.
     pub if_possible: bool,
-    /// With `if_possible`: restore the latest state even if the source has lost most of its data.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub accept_suspect: bool,
     /// The time of the first base after the target. A refusal suggests this time.
     pub next_base: Option<UnixMillis>,
     /// Stop before the command or commit at this position, and before its transaction. Agents that predate this option reject it.

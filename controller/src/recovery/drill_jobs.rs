@@ -69,7 +69,7 @@ pub(super) fn resolve(
             directory: drill_directory(name, step.group.as_ref().map(|_| &member)),
             snapshot,
             recovery: replay,
-            accept_suspect: stream::accepts_suspect(&order.work),
+            accept_suspect: restore::accepts_suspect(&order.work),
             paths,
             strip_prefix,
             options: options.unwrap_or_default(),

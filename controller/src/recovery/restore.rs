@@ -17,7 +17,7 @@ mod work;
 
 pub(crate) use choice::first_covering;
 pub(crate) use replay_limit::{ReplayLimit, replay_limit};
-pub(crate) use work::drill_options;
+pub(crate) use work::{accepts_suspect, drill_options};
 
 use crate::{
     catalog::{
@@ -175,7 +175,7 @@ pub(crate) fn resolve(
             }
             work::cluster_restore(settings, snapshot.id, recovery)
         } else {
-            work::source_restore(&restore, step, snapshot.id, stream_replay)
+            work::source_restore(rules, &restore, step, snapshot.id, stream_replay)
         };
         resolved.jobs.push(RestoreOrder {
             source: name.clone(),

@@ -30,6 +30,13 @@ pub struct Rollback {
     pub keys_after: u64,
 }
 
+impl Rollback {
+    /// Whether a server or a snapshot with this number of keys lacks most of those before the rollback.
+    pub fn leaves_emptied(&self, keys: u64) -> bool {
+        lacks_most(keys, self.keys_before)
+    }
+}
+
 /// The replication ID history of a Redis stream, stored as the stream's cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
@@ -95,7 +102,7 @@ impl History {
         self.keys = keys;
         self.emptied = self.emptied.filter(|rollback| {
             let is_recent = now.saturating_sub(rollback.noticed_at) < EMPTIED_MAX_MS;
-            lacks_most(keys, rollback.keys_before) && (is_recent || keys == 0)
+            rollback.leaves_emptied(keys) && (is_recent || keys == 0)
         });
     }
 

@@ -11,6 +11,7 @@
 use crate::{
     Method, Product, RedisError, Result, ServerVersion, aof,
     cluster::SlotRange,
+    history::Rollback,
     topology::{Mode, SHARDS_MAX},
 };
 use holdfast_core::{StreamId, StreamPosition};
@@ -48,6 +49,9 @@ pub struct Manifest {
     pub mode: Mode,
     /// One entry per shard, ordered by slot.
     pub shards: Vec<ShardManifest>,
+    /// The rollback after which the server still lacked most of its keys when it was copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emptied: Option<Rollback>,
 }
 
 /// Describes the copy of one shard.
@@ -165,6 +169,12 @@ impl Manifest {
             }
             _ => None,
         }
+    }
+
+    /// The number of keys in all shards.
+    pub fn keys(&self) -> u64 {
+        let counts = self.shards.iter().map(|shard| shard.keys);
+        counts.fold(0, u64::saturating_add)
     }
 
     /// The directory of a shard's files in the snapshot.

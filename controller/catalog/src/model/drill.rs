@@ -15,7 +15,7 @@ pub struct DrillRestoreSpec {
     pub snapshot: SnapshotId,
     /// The point to which PostgreSQL or Redis recovers; `None` for the end of the backup.
     pub recovery: Option<RecoverySpec>,
-    /// Replay a stream to its end even if the source has lost most of its data.
+    /// Restore a state that has lost most of its data, which the restorer of its kind would refuse.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accept_suspect: bool,
     /// Restore only these files.

@@ -41,12 +41,7 @@ pub(super) fn select(
 
 /// The JSON of `ReplayOptions` in `holdfast-restore`.
 pub(super) fn replay(restore: &SourceRestore<'_>, accept_loss: bool) -> Value {
-    let until = restore.bounds.target;
-    let mut options = json!({"until": until, "accept_loss": accept_loss, "if_possible": true});
-    if restore.accepts_suspect && until.is_none() {
-        options["accept_suspect"] = true.into();
-    }
-    options
+    json!({"until": restore.bounds.target, "accept_loss": accept_loss, "if_possible": true})
 }
 
 /// The time of the last record that can be replayed after a snapshot; `None` if the snapshot is not a base.
@@ -96,11 +91,6 @@ pub(crate) fn target_of(work: &JobWork) -> Option<UnixMillis> {
 /// Whether a job replays a stream.
 pub(crate) fn replays(work: &JobWork) -> bool {
     replay_of(work).is_some()
-}
-
-/// Whether a job replays the stream of a source that has lost most of its data.
-pub(crate) fn accepts_suspect(work: &JobWork) -> bool {
-    replay_of(work).is_some_and(|options| options["accept_suspect"] == true)
 }
 
 /// The time before which the agent restored every command. The agent reports it as the text of a finding in the job's

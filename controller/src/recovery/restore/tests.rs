@@ -191,6 +191,20 @@ fn agents_understand_the_options_of_each_kind() {
         redis(json!({"into": "cache", "keys": "cart:*"})).keys.pattern,
         "cart:*"
     );
+    for (step, is_accepted) in [
+        (json!({"to": "/srv", "replay": "snapshot"}), false),
+        (
+            json!({"to": "/srv", "replay": "snapshot", "if_suspect": "newest"}),
+            true,
+        ),
+        (json!({"to": "/srv", "accept_loss": true}), true),
+        (
+            json!({"to": "/srv", "accept_loss": true, "if_suspect": "last-good"}),
+            false,
+        ),
+    ] {
+        assert_eq!(redis(step).accept_suspect, is_accepted);
+    }
     let dump = options("postgres_dump", json!({"into": "main", "database": "shop"}));
     let dump: holdfast_driver_dump::restore::Options = from_value(dump).unwrap();
     assert_eq!(dump.database.as_deref(), Some("shop"));
@@ -296,9 +310,9 @@ bucket|to|a restore of files|in_place paths strip_prefix|
 volumes|to|a restore of files|in_place paths strip_prefix|
 command|to|a restore of files|in_place paths strip_prefix|
 postgres|to|a PostgreSQL cluster|in_place start instant replay timeline tablespaces|
-redis|to|a Redis data directory|in_place start replay|{"start":true}
+redis|to|a Redis data directory|in_place start replay|{"start":true,"accept_suspect":true}
 git|to|Git repositories|repository|{"repository":"r"}
-redis|into|a running Redis server|keys replace replay|{"keys":{"pattern":"*","replace":true}}
+redis|into|a running Redis server|keys replace replay|{"keys":{"pattern":"*","replace":true},"accept_suspect":true}
 postgres_dump|into|a PostgreSQL dump|database rename no_owner replace replay|{"database":"d","rename":"e","no_owner":true,"replace":true}
 kubernetes|into|Kubernetes objects|namespaces map_namespaces exclude_resources existing replace|{"namespaces":["n"],"map_namespaces":{"n":"m"},"exclude_resources":["x"],"existing":"replace"}
 bucket|into|a bucket|existing replace|{"existing":"replace"}

@@ -102,6 +102,7 @@ pub(super) fn cluster_restore(
 
 /// Builds the restore job for any other kind. `step` is the entire step, which may restore a group.
 pub(super) fn source_restore(
+    rules: &Restore,
     restore: &SourceRestore<'_>,
     step: &RestoreStep,
     snapshot: SnapshotId,
@@ -113,8 +114,13 @@ pub(super) fn source_restore(
         _ if replay.is_some() => Value::Object(Map::new()),
         _ => return file_restore(settings, snapshot),
     };
-    if let (Some(options), Some(replay)) = (options.as_object_mut(), replay) {
-        options.insert("replay".into(), replay);
+    if let Some(options) = options.as_object_mut() {
+        if let Some(replay) = replay {
+            options.insert("replay".into(), replay);
+        }
+        if rules.refuses_suspect && restore.accepts_suspect {
+            options.insert("accept_suspect".into(), true.into());
+        }
     }
     let server = settings.into.as_ref().map(ToString::to_string);
     JobWork::RestoreSource(SourceRestoreSpec {
@@ -125,6 +131,14 @@ pub(super) fn source_restore(
         dry_run: false,
         no_space_check: false,
     })
+}
+
+/// Whether a job's restorer may restore a state that has lost most of its data.
+pub(crate) fn accepts_suspect(work: &JobWork) -> bool {
+    let JobWork::RestoreSource(spec) = work else {
+        return false;
+    };
+    serde_json::from_str::<Value>(&spec.options).is_ok_and(|options| options["accept_suspect"] == true)
 }
 
 /// The options of a drill's job for a source that the real `step` restores.

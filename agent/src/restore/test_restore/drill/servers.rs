@@ -70,6 +70,9 @@ pub(super) async fn restorer(
     if start {
         options["start"] = true.into();
     }
+    if work.accept_suspect {
+        options["accept_suspect"] = true.into();
+    }
     if let Some(replay) = replay_options(&opened.snapshot, work)? {
         options["replay"] = json!(replay);
     }
@@ -83,7 +86,6 @@ fn replay_options(snapshot: &Snapshot, work: &DrillRestoreWork) -> Result<Option
     };
     let mut options = ReplayOptions {
         if_possible: true,
-        accept_suspect: work.accept_suspect,
         ..ReplayOptions::default()
     };
     if spec.target == "time" {

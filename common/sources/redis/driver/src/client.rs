@@ -32,6 +32,7 @@ impl ClientDriver for Driver {
         let database = args.database.as_deref().map(str::parse).transpose();
         let options = Options {
             start: request.start,
+            accept_suspect: request.accept_loss,
             replay: request.replay.map(|replay| replay.options),
             keys: KeySelection {
                 pattern: args.keys.clone().unwrap_or_default(),

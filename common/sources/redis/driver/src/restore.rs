@@ -7,6 +7,7 @@ mod increment;
 mod keys;
 mod modules;
 mod program;
+mod rollback;
 mod server;
 pub(crate) mod service;
 mod settings;
@@ -42,6 +43,9 @@ pub struct Options {
     /// Replay the replication stream after the snapshot. Agents that predate this option reject it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<ReplayOptions>,
+    /// Restore the state of a server that a rollback has emptied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_suspect: bool,
 }
 
 /// The [`Restorer`] for Redis. All fields except `options` must come from the local host.
@@ -82,10 +86,9 @@ pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, needs_s
 impl RedisRestorer {
     fn run(&self, job: &mut RestoreJob<'_>, dry_run: bool) -> Result<Report> {
         let backup = self.read(job)?;
-        if let Some(increment) = &backup.increment {
-            increment.check_rollback(job)?;
-        }
+        let rollback_note = rollback::check(job, &backup, &self.options)?;
         let mut report = self.restore(job, &backup, dry_run)?;
+        report.notes.extend(rollback_note);
         if let Some(increment) = &backup.increment {
             increment.describe(&mut report, dry_run);
             if backup.replayed_keys.get() == Some(0) {

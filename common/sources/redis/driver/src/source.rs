@@ -107,12 +107,7 @@ impl Capture for RedisCapture {
         let result = writer.streams(move |streams| backup.write(streams)).await;
         let (mut outcome, (manifest, notes)) =
             result.map_err(|error| with_login_advice(error, &self.instance))?;
-        outcome.measures.items = Some(
-            manifest
-                .shards
-                .iter()
-                .fold(0, |keys, shard| shard.keys.saturating_add(keys)),
-        );
+        outcome.measures.items = Some(manifest.keys());
         outcome.measures.may_compact = manifest.method == Method::Aof;
         self.notes = manifest.notes();
         self.notes.extend(notes);

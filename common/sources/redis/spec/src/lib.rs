@@ -60,6 +60,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
             check: check_keys,
         }),
         replays_stream: true,
+        refuses_suspect: true,
         help: Help {
             about: "Redis and Valkey data",
             options: "to in-place at before latest accept-loss start server-options into keys database replace \

@@ -149,6 +149,7 @@ impl Request<'_> {
             kubernetes: self.kubernetes,
             dump: self.dump,
             start: self.target.start,
+            accept_loss: self.target.accept_loss,
             server_options: self.target.server_options.as_deref(),
             is_on_agent: self.agent.is_some(),
             replay: self.replay.as_ref(),

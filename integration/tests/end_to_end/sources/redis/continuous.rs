@@ -7,6 +7,7 @@ mod histories;
 mod independence;
 mod load;
 mod protect_group;
+mod rollbacks;
 mod settings;
 
 use crate::{

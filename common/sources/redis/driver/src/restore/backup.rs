@@ -116,14 +116,7 @@ impl Backup {
 
     /// The number of keys in all shards.
     pub fn keys(&self) -> u64 {
-        if let Some(keys) = self.replayed_keys.get() {
-            return keys;
-        }
-        self.manifest
-            .shards
-            .iter()
-            .map(|shard| shard.keys)
-            .fold(0, u64::saturating_add)
+        self.replayed_keys.get().unwrap_or_else(|| self.manifest.keys())
     }
 
     /// Fails if the file system of the job's directory cannot hold the files.

@@ -3,7 +3,6 @@
 //! A *base* is a snapshot with a position in the stored replication stream, from which replay can start.
 
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of, exact_time};
-use holdfast_job::event::EventId;
 use holdfast_redis::{
     Product, RedisError,
     history::History,
@@ -25,9 +24,6 @@ use std::{
 const FIELD_EXPIRY_WARNING: &str = "hash fields with an expiry time may be wrong or missing: Redis treats a field as expired \
     during the replay if an earlier expiry time of that field has passed, even if it was extended or removed in time; \
     SOURCE@SNAPSHOT restores a snapshot without this risk";
-
-/// A restore of the latest state mentions a rollback if its snapshot finished within this many milliseconds of it.
-const ROLLBACK_NOTE_MS: u64 = 24 * 3_600_000;
 
 /// A snapshot's position in the replication stream. Only Redis snapshots of continuous sources have one.
 pub async fn position_of(snapshot: &Snapshot) -> Result<Option<Position>> {
@@ -126,51 +122,14 @@ impl Increment {
         Err(RedisError::not_found(message).into())
     }
 
-    /// Refuses the latest state of a server that a rollback has emptied, and notes any other recent rollback.
-    pub fn check_rollback(&self, job: &mut RestoreJob<'_>) -> Result<()> {
-        let options = self.options;
-        if options.until.is_some() || options.before.is_some() {
-            return Ok(());
+    /// The history at the end of the stream; `None` if it is unknown.
+    pub fn final_history(&self, job: &mut RestoreJob<'_>) -> Result<Option<History>> {
+        match self.streams.cursor_blocking(job.opener, self.start.stream) {
+            Ok(cursor) => Ok(cursor.and_then(|cursor| History::decode(&cursor).ok())),
+            // The replay may not need the end of the stream, and reports any data that it lacks.
+            Err(_) if self.options.accept_loss || self.options.until.is_some() => Ok(None),
+            Err(error) => Err(error),
         }
-        let cursor = match self.streams.cursor_blocking(job.opener, self.start.stream) {
-            Ok(cursor) => cursor.unwrap_or_default(),
-            // The replay reads the same data, and reports where it ends.
-            Err(_) if options.accept_loss => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        let Ok(history) = History::decode(&cursor) else {
-            return Ok(());
-        };
-        let finished_at = job.snapshot.root().clear.finished_at;
-        let recent = (history.rollback)
-            .filter(|rollback| finished_at.saturating_sub(rollback.noticed_at) < ROLLBACK_NOTE_MS);
-        let Some(rollback) = history.emptied.or(recent) else {
-            return Ok(());
-        };
-        let time = exact_time(rollback.noticed_at);
-        let advice = format!(
-            "use `holdfastctl restore` with --before {} to restore the state before that",
-            EventId::Redis(rollback.position)
-        );
-        // The controller also sets `accept_loss` for a step that has accepted nothing, if its stream may end early.
-        let (is_accepted, acceptance) = if options.if_possible {
-            (
-                options.accept_suspect,
-                "set `if_suspect: newest` in the step (for `host recover`, add --accept-suspect)",
-            )
-        } else {
-            (options.accept_loss, "add --accept-loss")
-        };
-        if history.emptied.is_some() && !is_accepted {
-            let message = format!(
-                "the server returned without most of its keys at {time}, and has not regained them; {advice}, or \
-                 {acceptance} to restore the latest state"
-            );
-            return Err(RedisError::conflict(message).into());
-        }
-        let note = format!("the server was rolled back at {time}, so writes may be missing; {advice}");
-        self.notes.borrow_mut().push(note);
-        Ok(())
     }
 
     /// The number of databases that the commands require, once they have been written.

@@ -1,8 +1,12 @@
 //! State that a Redis follower shares with the source's backups, so that they can determine whether a snapshot is a
 //! *base*: a starting point for replaying the stream.
 
-use holdfast_core::{StreamId, StreamPosition};
-use holdfast_redis::{RedisError, ServerVersion, history::History, manifest::Position};
+use holdfast_core::{StreamId, StreamPosition, UnixMillis};
+use holdfast_redis::{
+    RedisError, ServerVersion,
+    history::{History, Rollback},
+    manifest::Position,
+};
 use parking_lot::Mutex;
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -45,6 +49,18 @@ impl Bases {
 
     pub fn is_attached(&self) -> bool {
         self.is_attached.load(Ordering::SeqCst)
+    }
+
+    /// Records the server's current number of keys, which decides whether it still counts as emptied.
+    pub fn record_keys(&self, keys: u64, now: UnixMillis) {
+        if let Some(history) = self.history.lock().as_mut() {
+            history.record_keys(keys, now);
+        }
+    }
+
+    /// The rollback that removed most keys, unless the server has regained them.
+    pub fn emptied(&self) -> Option<Rollback> {
+        self.history.lock().as_ref()?.emptied
     }
 
     /// Whether a snapshot has failed to become a base since the last call.

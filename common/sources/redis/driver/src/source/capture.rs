@@ -13,6 +13,7 @@ use holdfast_engine::{engine::StreamWriter, state::State};
 use holdfast_redis::{
     Client, Connection, Method, RedisError, Settings, aof, cmd,
     guard::{LinkGuard, Payload},
+    history::Rollback,
     manifest::{self, CONFIG_FILE, DEFAULT_DATABASES, Manifest, RDB_FILE, ShardManifest, USERS_FILE},
     replication,
     scan::ScanReader,
@@ -63,6 +64,8 @@ impl Backup {
             method: self.settings.method,
             mode: topology.mode,
             shards: Vec::new(),
+            // The server may regain its keys before the copy ends.
+            emptied: self.emptied(),
         };
         let mut notes = Vec::new();
         for (index, shard) in topology.shards.iter().enumerate() {
@@ -98,6 +101,9 @@ impl Backup {
                 position.stream = bases.locate(position, shard.server, &self.cancel)?;
             }
         }
+        // The follower may have noticed a rollback only during the copy.
+        let rollback = manifest.emptied.or(self.emptied());
+        manifest.emptied = rollback.filter(|rollback| rollback.leaves_emptied(manifest.keys()));
         streams.stream(manifest::PATH, &json(&manifest)?[..])?;
         let rule = topology.missing_migration_rule();
         notes.extend(rule.map(|rule| format!("{UNKNOWN_MIGRATION}; grant {rule}")));
@@ -106,6 +112,10 @@ impl Backup {
 
     fn bases(&self) -> Option<Arc<Bases>> {
         self.state.followers.get::<Bases>(&self.source)
+    }
+
+    fn emptied(&self) -> Option<Rollback> {
+        self.bases()?.emptied()
     }
 
     /// Stores one shard's data, users and configuration, and returns its part of the manifest.

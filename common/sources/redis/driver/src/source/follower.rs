@@ -416,6 +416,7 @@ impl FollowerRun<'_> {
                         if let Some(history) = &mut self.history {
                             history.record_keys(sample.info.keys(), time);
                         }
+                        self.bases.record_keys(sample.info.keys(), time);
                         watch.add_pending(PendingSample {
                             offset,
                             time,
