@@ -15,6 +15,7 @@ mod shortfall;
 mod stream;
 
 pub use agent::AgentRestore;
+pub use archive::{refuse_unfollowed_primary, unfollowed_primary};
 pub use holdfast_driver_postgres::restore::recovery_spec;
 pub use local::{LocalOutcome, LocalRestore, local_aside};
 pub use older::{Defect, OlderVersion, older_versions, older_versions_in_store};

@@ -126,18 +126,12 @@ pub(super) async fn select(
     if ends_with_backup {
         return Ok((archive, Vec::new()));
     }
-    let follows_survivor = options
-        .timeline
-        .is_none_or(|timeline| timeline == TargetTimeline::Latest);
     let is_latest = deadline.is_none() && target.is_none_or(|target| *target == RecoveryTarget::Latest);
-    if is_latest && follows_survivor && !options.accept_loss && !options.standby {
-        summary
-            .recoverable
-            .as_ref()
-            .map_or(Ok(()), refuse_unfollowed_primary)?;
+    if is_latest && let Some(recoverable) = unfollowed_primary(&summary) {
+        refuse_unfollowed_primary(source, &recoverable.text, &recoverable.remedy, options)?;
     }
     let mut later: Vec<Archive> = Vec::new();
-    for next in (generation.0 + 1..=current.0).take_while(|_| follows_survivor) {
+    for next in (generation.0 + 1..=current.0).take_while(|_| follows_survivor(options)) {
         let next = Archive::list(cluster, source, Generation(next)).await?;
         let Some((inheritance, replaced_at)) = next.lineage().inheritance() else {
             break;
@@ -197,20 +191,37 @@ pub(super) async fn select(
     Ok((archive, later))
 }
 
-/// Refuses the latest state while it may be on a server whose commits the journal does not receive.
-fn refuse_unfollowed_primary(recoverable: &v1::Recoverable) -> Result<()> {
-    let v1::Recoverable {
-        source,
-        reason,
-        text,
-        remedy,
-        ..
-    } = recoverable;
-    if [node_role::PROMOTED, node_role::TWO_PRIMARIES].contains(&reason.as_str()) {
-        let hint = format!("{remedy}; to restore without that server's commits, add --accept-loss");
-        return Err(conflict(format!("{source} is {text}")).with_hint(hint));
+/// How far a source is recoverable, if it has a primary whose commits the journal does not receive.
+pub fn unfollowed_primary(summary: &v1::ListJournalResponse) -> Option<&v1::Recoverable> {
+    let is_unfollowed = |recoverable: &&v1::Recoverable| {
+        matches!(
+            recoverable.reason.as_str(),
+            node_role::PROMOTED | node_role::TWO_PRIMARIES
+        )
+    };
+    summary.recoverable.as_ref().filter(is_unfollowed)
+}
+
+/// Refuses the latest state of a source with such a primary, unless the options choose a timeline, accept the loss or
+/// restore a standby. `limit` describes how far the source is recoverable.
+pub fn refuse_unfollowed_primary(
+    source: &SourceRef,
+    limit: &str,
+    remedy: &str,
+    options: &RecoveryOptions,
+) -> Result<()> {
+    if !follows_survivor(options) || options.accept_loss || options.standby {
+        return Ok(());
     }
-    Ok(())
+    let hint = format!("{remedy}; to restore without that server's commits, add --accept-loss");
+    Err(conflict(format!("{source} is {limit}")).with_hint(hint))
+}
+
+/// Whether the options leave the choice of the timeline to the recorded history.
+fn follows_survivor(options: &RecoveryOptions) -> bool {
+    options
+        .timeline
+        .is_none_or(|timeline| timeline == TargetTimeline::Latest)
 }
 
 /// The time by which the snapshot must have finished: the earlier of the target's time and the address's time.

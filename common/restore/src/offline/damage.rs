@@ -115,6 +115,15 @@ impl OfflineRepository {
         registration.is_withdrawn.then_some(End::Withdrawn)
     }
 
+    /// Describes how a primary whose commits the journal did not receive limits the recovery of a source, if it had one.
+    pub fn unfollowed_primary(&self, source: &SourceRef) -> Option<&str> {
+        let inventory = self.inventory.as_ref()?;
+        let exported = &inventory.exported_findings.unfollowed_primaries;
+        let mut all = inventory.unfollowed_primaries.iter().chain(exported);
+        let (_, limit) = all.find(|(name, _)| name == source)?;
+        Some(limit)
+    }
+
     /// The warning for a restore of a snapshot that is known to be damaged or suspect.
     pub fn damage_warning(&self, id: SnapshotId) -> Option<String> {
         let own = self.record(id)?;

@@ -46,6 +46,8 @@ pub(super) struct Inventory {
     pub sources: Vec<SourceRecord>,
     #[serde(default, skip_serializing)]
     pub registrations: Vec<(SourceRef, RegistrationRecord)>,
+    #[serde(default, skip_serializing)]
+    pub unfollowed_primaries: Vec<(SourceRef, String)>,
     /// What the cluster knew when it wrote an export. Empty in other stores, and in exports of version 0.4.0 or earlier.
     #[serde(default)]
     pub exported_findings: ExportedFindings,
@@ -65,6 +67,9 @@ pub struct ExportedFindings {
     pub snapshots: Vec<SnapshotFindings>,
     /// The sources that have ended, each with the one that has replaced it.
     pub ended: Vec<(SourceRef, Option<SourceRef>)>,
+    /// The sources with a primary whose commits the journal does not receive, each with a description of how that limits
+    /// its recovery.
+    pub unfollowed_primaries: Vec<(SourceRef, String)>,
 }
 
 /// What is known against one snapshot.

@@ -323,6 +323,7 @@ async fn recover_to(
         return Ok(None);
     };
     let replay = args.target.clone().recovery(target)?;
+    findings::check_primaries(repository, snapshot, &replay.target, &args.target)?;
     if replay.target == RecoveryTarget::Latest && !args.target.accept_loss {
         if let Err(refusal) = findings::check_later_roots(repository, snapshot) {
             // --accept-loss does not cross a gap, and the error about a gap names a target that can be reached.

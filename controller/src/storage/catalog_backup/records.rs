@@ -18,6 +18,7 @@ use crate::{
         settings::SettingsQueries as _,
     },
     error::{Error, Result},
+    lineage::describe_second_primary,
 };
 use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, format_size, limits};
 use holdfast_net::catalog_copy::pack_mark;
@@ -79,6 +80,8 @@ pub struct CatalogCopy {
     pub(crate) forgotten: Vec<SnapshotId>,
     /// Whether each source's host has registered or withdrawn it.
     pub(crate) registrations: Vec<(SourceRef, Registration)>,
+    /// The sources with a second primary, each with a description of how that limits its recovery.
+    unfollowed_primaries: Vec<(SourceRef, String)>,
     /// When the catalog was last found to be rolled back; 0 = never.
     rolled_back_at: UnixMillis,
     /// The newest backup of another catalog that was merged completely.
@@ -136,6 +139,12 @@ impl CatalogCopy {
             damaged_packs: damaged_packs(view)?,
             ..Self::default()
         };
+        for source in &copy.sources {
+            if let Some((agent, timeline)) = source.second_primary() {
+                let (limit, _) = describe_second_primary(&source.source, agent, timeline);
+                copy.unfollowed_primaries.push((source.source.clone(), limit));
+            }
+        }
         for Source { source, journal, .. } in &copy.sources {
             let (shortfall, plan) = (view.shortfall(source)?, view.source_plan(source)?);
             copy.plans
@@ -402,6 +411,10 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
         .map(|group| group.last_number)
         .hash(hasher);
     source.has_moved().hash(hasher);
+    let second_primary = source.second_primary();
+    second_primary
+        .map(|(agent, copy)| (agent, copy.timeline))
+        .hash(hasher);
     for loss in &shortfall.losses {
         (&loss.path, loss.until).hash(hasher);
     }

@@ -1,8 +1,8 @@
 //! Collects what the cluster knows against the exported snapshots, so that `recover` can judge them without it.
 
 use crate::{cluster::Cluster, commands::restore::successor, rows::SnapshotRow};
-use holdfast_client::rows::LostItemRow;
-use holdfast_core::{Result, SnapshotId, SourceRef};
+use holdfast_client::{journal::journal_summary, restore::unfollowed_primary, rows::LostItemRow};
+use holdfast_core::{ErrorKind, Result, SnapshotId, SourceRef};
 use holdfast_policy::{
     Unit,
     items::{Content, Damage, Loss, Size},
@@ -20,6 +20,9 @@ pub(super) async fn collect(
     for source in sources {
         let rows = cluster.snapshots(Some(&source), false).await?;
         findings.snapshots.extend(of_source(&rows, exported));
+        if let Some(limit) = limit_by_primary(cluster, &source).await? {
+            findings.unfollowed_primaries.push((source.clone(), limit));
+        }
         match successor::end_of(cluster, &source).await? {
             Some(End::ReplacedBy(successor)) => findings.ended.push((source, Some(successor))),
             Some(End::Withdrawn) => findings.ended.push((source, None)),
@@ -27,6 +30,16 @@ pub(super) async fn collect(
         }
     }
     Ok(findings)
+}
+
+/// Describes how a primary whose commits the journal does not receive limits the recovery of a source, if it has one.
+async fn limit_by_primary(cluster: &Cluster, source: &SourceRef) -> Result<Option<String>> {
+    match journal_summary(cluster, source).await {
+        Ok(summary) => Ok(unfollowed_primary(&summary).map(|recoverable| recoverable.text.clone())),
+        // The source was deleted.
+        Err(fault) if fault.kind == ErrorKind::NotFound => Ok(None),
+        Err(fault) => Err(fault),
+    }
 }
 
 /// An untested snapshot inherits the result of the last test before it, so that snapshot is listed too.

@@ -2,9 +2,10 @@
 //!
 //! A *refused* object is in the store but cannot be used. *Gaps* are backups, or parts of them, that the store lacks.
 
-use super::continuation_count;
+use super::{RecoveryTarget, continuation_count};
 use crate::output::{count_of, short_time};
-use holdfast_core::{Fault, Result, SnapshotId, fault::findings, message};
+use holdfast_client::restore::{RecoveryOptions, refuse_unfollowed_primary};
+use holdfast_core::{Fault, Result, SnapshotId, escape, fault::findings, message};
 use holdfast_restore::{Cause, Gaps, OfflineRepository, Refused, Snapshot};
 use holdfast_store::ObjectName;
 use std::collections::BTreeMap;
@@ -96,6 +97,27 @@ pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snaps
         ))
         .with_hint("copy the store again in full, use another store, or add --accept-loss to recover without them")),
     }
+}
+
+/// Refuses the latest state of a source that had a second primary, as `restore` does. Other replays cause a warning.
+pub(super) fn check_primaries(
+    repository: &OfflineRepository,
+    snapshot: &Snapshot,
+    target: &RecoveryTarget,
+    options: &RecoveryOptions,
+) -> Result<()> {
+    let source = &snapshot.root().clear.source;
+    let Some(limit) = repository.unfollowed_primary(source).map(escape) else {
+        return Ok(());
+    };
+    if *target == RecoveryTarget::Latest {
+        let remedy = "if that server is the real primary, retain its data, because this store lacks it";
+        refuse_unfollowed_primary(source, &limit, remedy, options)?;
+    }
+    if *target != RecoveryTarget::Immediate {
+        message!("warning: according to the records in this store, {source} is {limit}");
+    }
+    Ok(())
 }
 
 /// Adds a hint to the error for a snapshot that cannot be opened.

@@ -386,6 +386,49 @@ fn a_promotion_is_reported_until_its_wal_is_stored() {
 }
 
 #[test]
+fn recover_refuses_the_latest_state_while_a_second_primary_is_recorded() {
+    let base = Server::base();
+    let db1 = primary(base.path());
+    let db2 = standby(&db1, "db2");
+    let hosts = protect_pair(&db1, &db2);
+    hosts.await_node("db2", "ready", true);
+    db2.execute("SELECT pg_promote()");
+    note(&db2, "test");
+    note(&db1, "real");
+    let recover = |store: &Path, options: &str| {
+        hosts.ctl(&format!(
+            "recover {SOURCE} --from {} --kit kit.txt --to {} --dry-run {options}",
+            store.display(),
+            base.path().join("recovered").display()
+        ))
+    };
+    let store = hosts.cluster.store_dir();
+    let refusal = wait::until("the store to record the second primary", || {
+        Some(recover(&store, "")).filter(|output| output.code == CONFLICT)
+    });
+    assert!(
+        refusal.stderr.contains("db2, which is a second primary"),
+        "{refusal:?}"
+    );
+    let _ = recover(&store, "--accept-loss").ok();
+    let _ = recover(&store, "--timeline 1").ok();
+
+    let export = base.path().join("export");
+    let line = format!("export {SOURCE} --wal-until latest --to {}", export.display());
+    let _ = hosts.ctl(&line).ok();
+    let refusal = recover(&export, "--latest").expect_code(CONFLICT);
+    assert!(
+        refusal.stderr.contains("db2, which is a second primary"),
+        "{refusal:?}"
+    );
+
+    let _ = hosts.ctl(&format!("agent set-test {SOURCE} db2")).ok();
+    wait::until("the store to record the test", || {
+        (recover(&store, "").code == 0).then_some(())
+    });
+}
+
+#[test]
 fn a_standby_takes_the_backups_only_while_it_is_current() {
     let base = Server::base();
     let db1 = primary(base.path());
