@@ -57,6 +57,8 @@ pub const ROOT_ABOVE_LEN_MAX: usize = 16 * KIB;
 /// Maximum total size of a snapshot's owner names, not counting the first 2048. They are stored in its root object; see
 /// [`ROOT_ABOVE_LEN_MAX`].
 pub const ROOT_OWNERS_LEN_MAX: usize = 96 * KIB;
+/// Maximum number of standbys or replicas that a backup lists. One is enough to show that the server can be replaced.
+pub const LISTED_REPLICAS_MAX: usize = 16;
 /// Maximum number of bytes read from `/etc/passwd` or `/etc/group`; about 60 000 accounts.
 pub const ACCOUNTS_LEN_MAX: usize = 4 * MIB;
 /// A pack is closed once it reaches this size. It is kept small because an agent holds a closed pack until it is

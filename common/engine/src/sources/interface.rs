@@ -61,6 +61,11 @@ pub trait Capture: Send {
         None
     }
 
+    /// The standbys or replicas that could replace this server, by name or address. `None` if they are unknown.
+    fn replicas(&self) -> Option<Vec<String>> {
+        None
+    }
+
     /// The name of the account that owns the first tree, if the data's user IDs are not those of this host. It is then
     /// the only owner name in the snapshot.
     fn foreign_owner(&self) -> Option<&str> {
