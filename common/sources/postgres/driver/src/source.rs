@@ -18,6 +18,7 @@ pub(crate) mod node;
 pub mod patroni;
 mod probe;
 pub mod remote;
+mod replicas;
 pub mod rows;
 mod server;
 mod session;

@@ -19,6 +19,7 @@ mod wal_changes;
 use super::{
     Staging,
     connection::wait_for_shutdown,
+    replicas,
     server::{CONTAINER_ADVICE, Server, Tablespace},
     session::Session,
 };
@@ -120,6 +121,8 @@ pub struct ServerIdentity {
     pub system_id: SystemId,
     /// If the server is a standby that receives no WAL from another server, the segment that it is replaying.
     pub alone_at: Option<Segment>,
+    /// The standbys that could replace it, if they are known.
+    pub replicas: Option<Vec<String>>,
 }
 
 /// Queries the server's identity and standby state.
@@ -133,6 +136,7 @@ pub(super) async fn identify_server(request: &BackupContext) -> Result<ServerIde
         } else {
             None
         },
+        replicas: replicas::list(session).await,
     })
 }
 

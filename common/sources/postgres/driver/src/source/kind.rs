@@ -264,6 +264,10 @@ impl Capture for PostgresCapture {
         Ok(outcome)
     }
 
+    fn replicas(&self) -> Option<Vec<String>> {
+        self.server.replicas.clone()
+    }
+
     fn foreign_owner(&self) -> Option<&str> {
         self.request
             .settings

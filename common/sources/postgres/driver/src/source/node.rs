@@ -55,7 +55,7 @@ pub(super) async fn observe(settings: &ServerSettings, is_member: bool) -> Datab
     node
 }
 
-async fn timed<T>(query: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn timed<T>(query: impl Future<Output = Result<T>>) -> Result<T> {
     let timeout = || fault::server(ErrorKind::Timeout, ACTION, "the server did not respond in time");
     tokio::time::timeout(TIMEOUT, query)
         .await
