@@ -21,6 +21,7 @@ pub mod manifest;
 mod migration;
 pub mod rdb;
 pub mod replay;
+pub mod replicas;
 pub mod replication;
 pub mod scan;
 pub mod sentinel;

@@ -66,6 +66,7 @@ impl SourceKind for Redis {
             backup,
             notes: Vec::new(),
             position: None,
+            replicas: None,
         }))
     }
 
@@ -98,6 +99,7 @@ struct RedisCapture {
     backup: Backup,
     notes: Vec<String>,
     position: Option<StreamPosition>,
+    replicas: Option<Vec<String>>,
 }
 
 #[async_trait]
@@ -105,12 +107,13 @@ impl Capture for RedisCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.backup.clone();
         let result = writer.streams(move |streams| backup.write(streams)).await;
-        let (mut outcome, (manifest, notes)) =
-            result.map_err(|error| with_login_advice(error, &self.instance))?;
+        let (mut outcome, written) = result.map_err(|error| with_login_advice(error, &self.instance))?;
+        let manifest = written.manifest;
         outcome.measures.items = Some(manifest.keys());
         outcome.measures.may_compact = manifest.method == Method::Aof;
         self.notes = manifest.notes();
-        self.notes.extend(notes);
+        self.notes.extend(written.notes);
+        self.replicas = written.replicas;
         let position = manifest.position().and_then(Position::in_journal);
         self.position = position.map(|position| StreamPosition {
             stream: position.stream.0,
@@ -125,6 +128,10 @@ impl Capture for RedisCapture {
 
     fn position(&self) -> Option<StreamPosition> {
         self.position
+    }
+
+    fn replicas(&self) -> Option<Vec<String>> {
+        self.replicas.clone()
     }
 
     fn notes(&self) -> Vec<String> {

@@ -15,7 +15,7 @@ use holdfast_redis::{
     guard::{LinkGuard, Payload},
     history::Rollback,
     manifest::{self, CONFIG_FILE, DEFAULT_DATABASES, Manifest, RDB_FILE, ShardManifest, USERS_FILE},
-    replication,
+    replicas, replication,
     scan::ScanReader,
     sentinel,
     topology::{Mode, Shard, Topology},
@@ -44,14 +44,23 @@ pub(super) struct Backup {
     pub cancel: Arc<AtomicBool>,
 }
 
+/// The result of a backup.
+pub(super) struct Written {
+    pub manifest: Manifest,
+    /// The job's notes, other than those that follow from the manifest.
+    pub notes: Vec<String>,
+    /// The replicas that could replace a primary, if they are known.
+    pub replicas: Option<Vec<String>>,
+}
+
 impl Backup {
     /// Opens the directory of the connected server.
     pub fn open_data_dir(&self, connection: Connection) -> Result<DataDir> {
         DataDir::open(connection, self.data_directory.as_deref(), &self.allow)
     }
 
-    /// Stores every shard. Returns the manifest, and the job's notes other than those that follow from the manifest.
-    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Manifest, Vec<String>)> {
+    /// Stores every shard.
+    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Written> {
         let topology = Topology::discover(&self.client)?;
         let is_followed = self.settings.continuous && topology.mode != Mode::Cluster;
         if is_followed {
@@ -59,6 +68,7 @@ impl Backup {
             // base.
             wait_for(&self.cancel, || self.bases().filter(|bases| bases.is_attached()))?;
         }
+        let replicas = replicas::list(&self.client, &topology);
         let mut manifest = Manifest {
             format: manifest::FORMAT,
             method: self.settings.method,
@@ -107,7 +117,11 @@ impl Backup {
         streams.stream(manifest::PATH, &json(&manifest)?[..])?;
         let rule = topology.missing_migration_rule();
         notes.extend(rule.map(|rule| format!("{UNKNOWN_MIGRATION}; grant {rule}")));
-        Ok((manifest, notes))
+        Ok(Written {
+            manifest,
+            notes,
+            replicas,
+        })
     }
 
     fn bases(&self) -> Option<Arc<Bases>> {
