@@ -35,7 +35,7 @@ mod versions;
 pub use accident::{Accident, Damage, DamageKind, Summary};
 pub use backup::{BackupFiles, DatabaseFiles};
 pub use incident::{Incident, Step, Unresolved};
-pub use logical::{LogicalScan, LogicalTable, LogicalTransaction};
+pub use logical::{LogicalScan, LogicalTable, LogicalTransaction, place_of_key};
 pub use mark::MarkScan;
 pub use nearby::{LeftOut, Stamp};
 pub use scan::{AccidentScan, ScanEnd};

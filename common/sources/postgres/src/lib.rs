@@ -58,7 +58,7 @@ pub use error::PgError;
 pub use events::{
     Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Incident, LeftOut,
     LogicalScan, LogicalTable, LogicalTransaction, MarkScan, ScanEnd, Selected, Selection, Stamp, Step,
-    Summary, Unresolved, Versions,
+    Summary, Unresolved, Versions, place_of_key,
 };
 pub use holdfast_core::Generation;
 pub use holdfast_job::wal::{Lsn, SystemId, TimelineId};

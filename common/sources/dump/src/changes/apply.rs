@@ -196,13 +196,19 @@ impl Applier {
             // Within one transaction, the server retains the links between the versions of a row.
             Entry::Begin { xid } => {
                 self.filter.rules.begin(offset, xid);
-                self.connection.query(b"BEGIN")?;
+                self.connection.query(b"BEGIN; SAVEPOINT writer")?;
             }
             Entry::Change(text) => self.apply(text)?,
             Entry::Commit { .. } => drop(self.connection.query(b"COMMIT")?),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Gives the next changes of that transaction a higher `xmin`, as a later transaction on the source would.
+    pub fn begin_subtransaction(&mut self) -> Result<()> {
+        self.connection.queue(b"RELEASE writer")?;
+        self.connection.queue(b"SAVEPOINT writer")
     }
 
     /// The tables to which an unverified change was not applied.

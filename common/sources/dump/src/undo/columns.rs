@@ -1,12 +1,13 @@
 //! Groups the updates of an incident by the columns that they changed, and selects those that are reverted.
 
 use super::{
-    live::{Choices, Subject},
+    live::{Changes, Choices, Subject},
     merge::{Change, NULL, elements, invalid_row},
     read,
 };
 use crate::{DumpError, Result, sql::list};
 use holdfast_core::count_of;
+use holdfast_postgres::place_of_key;
 use serde::Serialize;
 use std::{
     cmp::Reverse,
@@ -54,6 +55,15 @@ pub(super) struct Selection<'s> {
     pub is_partial: bool,
 }
 
+/// The order in which a loop moves through a table. It is the one by which the scan has recognised the burst.
+#[derive(Clone, Copy)]
+enum RowOrder {
+    /// That of the blocks and lines, in WAL.
+    Physical,
+    /// That of the first column, in a logical stream.
+    Key,
+}
+
 /// A summary of the changes of a table.
 #[derive(Default)]
 struct Census {
@@ -64,17 +74,21 @@ struct Census {
     updated: usize,
     deleted: usize,
     inserted: usize,
-    /// The writer, the earlier block and line, and the columns of each update, as far as they can belong to a loop.
+    /// The writer, the earlier place, and the columns of each update, as far as they can belong to a loop.
     sequence: Vec<(u32, (u32, u32), Set)>,
 }
 
 /// Selects the changes. Fails if a burst may include the application's updates, and they cannot be separated.
-pub(super) fn select<'s>(
-    subjects: &'s [Subject],
-    choices: &Choices,
-    burst_len: usize,
-) -> Result<Selection<'s>> {
-    let censuses = subjects.iter().map(|subject| Census::take(subject, burst_len));
+pub(super) fn select<'s>(changes: &'s Changes, choices: &Choices, burst_len: usize) -> Result<Selection<'s>> {
+    let subjects = &changes.subjects;
+    let order = if changes.is_replayed {
+        RowOrder::Key
+    } else {
+        RowOrder::Physical
+    };
+    let censuses = subjects
+        .iter()
+        .map(|subject| Census::take(subject, burst_len, order));
     let censuses = censuses.collect::<Result<Vec<_>>>()?;
     // The updates in a burst of deletions follow from foreign keys and triggers.
     let is_burst = burst_len > 1 && censuses.iter().all(|census| census.deleted == 0);
@@ -192,7 +206,7 @@ impl<'s> Part<'s> {
 }
 
 impl Census {
-    fn take(subject: &Subject, burst_len: usize) -> Result<Self> {
+    fn take(subject: &Subject, burst_len: usize, order: RowOrder) -> Result<Self> {
         let mut census = Self::default();
         let mut changes = read::open(&subject.path)?;
         while let Some(change) = Change::read(&mut changes)? {
@@ -211,7 +225,7 @@ impl Census {
                 census.updated += 1;
                 census.changed.extend(&set);
                 if census.updated <= burst_len
-                    && let Some((writer, place)) = origin(&change)
+                    && let Some((writer, place)) = origin(&change, order)
                 {
                     census.sequence.push((writer, place, set.clone()));
                 }
@@ -313,12 +327,19 @@ pub(super) fn differences(old: &[&[u8]], new: &[&[u8]]) -> Set {
         .collect()
 }
 
-/// The transaction that last wrote a row, and the block and line of its earlier version, unless that was linked.
-fn origin(change: &Change) -> Option<(u32, (u32, u32))> {
+/// The transaction that last wrote a row, and the row's earlier place in this order, unless that was linked.
+fn origin(change: &Change, order: RowOrder) -> Option<(u32, (u32, u32))> {
     let place = std::str::from_utf8(&change.old_place).ok()?;
     let (block, line) = place.strip_prefix('(')?.strip_suffix(')')?.split_once(',')?;
     let writer = std::str::from_utf8(&change.new_xmin).ok()?.parse().ok()?;
-    Some((writer, (block.parse().ok()?, line.parse().ok()?)))
+    match order {
+        RowOrder::Physical => Some((writer, (block.parse().ok()?, line.parse().ok()?))),
+        RowOrder::Key => {
+            let key = *elements(&change.new)?.first()?;
+            let (block, line) = place_of_key(key.strip_prefix(b"\"").unwrap_or(key));
+            Some((writer, (block, u32::from(line))))
+        }
+    }
 }
 
 /// Writes a file with the updates that changed all `required` columns, as if they had changed only `chosen` ones.
@@ -374,6 +395,30 @@ mod tests {
         assert!(!is_separable(&[1, 2], 12, 112));
         assert!(!is_separable(&[1, 2], 0, 200));
         assert!(!is_separable(&[2], 0, 100));
+    }
+
+    #[test]
+    fn a_replayed_loop_follows_its_keys_wherever_the_rows_are_stored() {
+        let main = Set::from([1]);
+        let own = (0..100_u32).map(|key| (key * 2, key, 1_usize));
+        let updates = Vec::from_iter(own.chain([(21, 900, 2), (61, 500, 2)]));
+        for (order, expected) in [(RowOrder::Key, true), (RowOrder::Physical, false)] {
+            let mut census = Census::default();
+            for &(writer, key, column) in &updates {
+                let change = Change {
+                    old_place: format!("({},1)", key * 37 % 100).into_bytes(),
+                    new_xmin: writer.to_string().into_bytes(),
+                    new: format!("{{{key},a,b}}").into_bytes(),
+                    ..Change::default()
+                };
+                let (writer, place) = origin(&change, order).unwrap();
+                census.updated += 1;
+                *census.sets.entry(Set::from([column])).or_default() += 1;
+                census.sequence.push((writer, place, Set::from([column])));
+            }
+            census.sequence.sort_unstable();
+            assert_eq!(census.is_separable(&main, updates.len()), expected);
+        }
     }
 
     #[test]

@@ -190,7 +190,7 @@ impl Changes {
     pub fn apply(&self, target: &Client, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
         // The statements of a migration are no burst.
         let burst_len = if self.lost.is_some() { 0 } else { choices.burst_len };
-        let mut selection = columns::select(&self.subjects, choices, burst_len)?;
+        let mut selection = columns::select(self, choices, burst_len)?;
         let mut schema = match &self.lost {
             Some(lost) => lost.script(target, run.lock_timeout)?,
             None => Script::default(),

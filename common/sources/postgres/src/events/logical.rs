@@ -12,7 +12,6 @@ use super::{
     selection::Selection,
     steps::Steps,
     tracker::{Selected, Tracker},
-    versions::Place,
 };
 use holdfast_core::UnixMillis;
 use holdfast_job::{
@@ -47,7 +46,7 @@ impl LogicalTable {
     /// Counts the change at a position of the stream. `key` is the value of the row's first column.
     pub fn add(&mut self, operation: Operation, position: u64, key: &[u8]) {
         let rows = &mut self.change.rows;
-        let at = (position, place_of(key));
+        let at = (position, place_of_key(key));
         match operation {
             Operation::Insert => {
                 rows.inserted += 1;
@@ -72,8 +71,8 @@ impl LogicalTable {
     }
 }
 
-/// A place with the order of the keys.
-fn place_of(key: &[u8]) -> Place {
+/// The block and the line that stand for the value of a row's first column. They have the order of the values.
+pub fn place_of_key(key: &[u8]) -> (u32, u16) {
     if let Some(number) = str::from_utf8(key).ok().and_then(|text| text.parse::<u64>().ok()) {
         return (
             (number / KEYS_PER_BLOCK) as u32,

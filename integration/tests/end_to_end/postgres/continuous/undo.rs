@@ -37,6 +37,19 @@ fn batches_are_undone_together_and_the_work_between_them_is_kept() {
 }
 
 #[test]
+fn a_loop_is_reverted_without_the_updates_of_the_application() {
+    // The rows are not stored in the order of their keys.
+    let protected = start("CREATE INDEX shuffled ON users (md5(name)); CLUSTER users USING shuffled");
+    protected.db.sql(
+        "DO $$ BEGIN FOR n IN 1..1500 LOOP UPDATE users SET name = 'lost' WHERE id = n; COMMIT;
+        IF n % 5 = 0 THEN UPDATE users SET visits = 1 WHERE id = 1 + n * 7919 % 2700; COMMIT; END IF; END LOOP; END $$",
+    );
+    let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
+    assert_eq!(protected.db.sql(INTACT), "2700");
+    assert_eq!(protected.db.sql("SELECT sum(visits) FROM users"), "300");
+}
+
+#[test]
 fn a_backfill_is_undone_beside_its_new_column_and_after_a_rename() {
     let protected = start("");
     let db = &protected.db;

@@ -307,7 +307,8 @@ impl Task {
         Ok(steps)
     }
 
-    /// Applies the changes of a step that have this turn, in one transaction.
+    /// Applies the changes of a step that have this turn, in one transaction. Each transaction of the incident becomes a
+    /// subtransaction, because the writers of the rows distinguish a loop from the application's updates.
     fn repeat(
         &self,
         job: &mut RestoreJob<'_>,
@@ -330,11 +331,16 @@ impl Task {
             return Ok(());
         };
         applier.read_further(begin, Entry::Begin { xid })?;
+        let mut writer = commit;
         self.read_changes(job, range, |offset, text, transaction| {
-            if steps.turn(offset, transaction.is_selected) == turn {
-                applier.apply(text)?;
+            if steps.turn(offset, transaction.is_selected) != turn {
+                return Ok(());
             }
-            Ok(())
+            if turn == Turn::Own && transaction.commit != writer {
+                writer = transaction.commit;
+                applier.begin_subtransaction()?;
+            }
+            applier.apply(text)
         })?;
         Ok(applier.read_further(commit, Entry::Commit { lsn, time_us })?)
     }

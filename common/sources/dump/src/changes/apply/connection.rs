@@ -137,6 +137,22 @@ impl Connection {
         self.commit(PENDING_MAX)
     }
 
+    /// Queues a statement that has no parameters and returns no rows.
+    pub fn queue(&mut self, sql: &[u8]) -> Result<()> {
+        // The unnamed statement, without parameter types.
+        self.message(b'P', |body| {
+            body.push(0);
+            body.extend_from_slice(sql);
+            body.extend_from_slice(&[0; 3]);
+        });
+        let unnamed = Rc::new(Statement {
+            name: "\0".into(),
+            label: "the replay".into(),
+            is_lenient: true,
+        });
+        self.execute(&unnamed, &[])
+    }
+
     /// Sends the queued statements as one transaction, and waits until at most `pending_max` are unanswered.
     pub fn commit(&mut self, pending_max: usize) -> Result<()> {
         self.message(b'S', |_| ());
