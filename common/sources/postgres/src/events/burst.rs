@@ -8,7 +8,7 @@ use holdfast_job::undo::Operation;
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
@@ -34,6 +34,8 @@ const PAUSES_AHEAD: usize = 5;
 /// Maximum number of commits that wait for their successors, and of the rows that they wrote.
 const WAITING_MAX: usize = 2048;
 const WAITING_ROWS_MAX: u64 = 2_000_000;
+/// The origins of at least this many moved rows are remembered, and of at most twice as many.
+const MOVES_MAX: usize = 16_384;
 
 /// What a transaction that deletes or updates rows has in common with the other iterations of its loop.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,6 +50,8 @@ pub(super) struct Shape {
     all_rows: u64,
     /// The first and the last row.
     places: [Place; 2],
+    /// The places of those rows before recent updates moved them.
+    origins: [Place; 2],
     /// The new version of the last updated row.
     version: Option<Place>,
     /// The usual pause between the next transactions of this kind, if there are several.
@@ -100,6 +104,7 @@ impl Shape {
             rows,
             all_rows,
             places: [first.1, last.1],
+            origins: [first.1, last.1],
             version: table
                 .rows
                 .last_version
@@ -133,16 +138,51 @@ fn rows_of(operation: Operation, table: &TableChange) -> u64 {
     }
 }
 
+/// The first known place of each row that a small update has moved, by a hash of its table and by its current place.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Moves {
+    recent: BTreeMap<(u64, Place), Place>,
+    older: BTreeMap<(u64, Place), Place>,
+}
+
+impl Moves {
+    /// Sets the origins of a transaction's rows, and notes where it moved the last one.
+    fn follow(&mut self, shape: &mut Shape) {
+        let mut hasher = DefaultHasher::new();
+        shape.table.hash(&mut hasher);
+        let table = hasher.finish();
+        shape.origins = shape.places.map(|place| {
+            let key = (table, place);
+            let origin = self.recent.get(&key).or_else(|| self.older.get(&key));
+            origin.copied().unwrap_or(place)
+        });
+        // A row of a logical stream keeps its place.
+        if let Some(version) = shape.version
+            && version != shape.places[1]
+            && shape.rows < FEW_ROWS
+        {
+            if self.recent.len() >= MOVES_MAX {
+                self.older = std::mem::take(&mut self.recent);
+            }
+            self.recent.insert((table, version), shape.origins[1]);
+        }
+    }
+}
+
 /// Delays commits until the pace after each is known.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Lookahead {
     waiting: VecDeque<(Commit, Option<Shape>)>,
     rows: u64,
+    moves: Moves,
 }
 
 impl Lookahead {
     pub(super) fn push(&mut self, commit: Commit) {
-        let shape = Shape::of(&commit);
+        let mut shape = Shape::of(&commit);
+        if let Some(shape) = &mut shape {
+            self.moves.follow(shape);
+        }
         self.rows += commit.rows_written();
         self.waiting.push_back((commit, shape));
     }
@@ -284,10 +324,9 @@ impl Burst {
                         .is_some_and(|pace| pace <= ROW_JITTER_MS && self.is_in_order())
             } else {
                 // The last batch is smaller, and starts where the previous one ended.
-                self.count > 1
-                    && next.all_rows < usual
-                    && next.places[0] > self.last.places[1]
-                    && next.places[0].0 - self.last.places[1].0 <= 1
+                let end = self.last.places[1];
+                let is_near = next.places[0] > end && next.places[0].0 - end.0 <= 1;
+                self.count > 1 && next.all_rows < usual && (is_near || self.is_followed_by(next))
             };
         // An update of the same rows may be an attempt to repair them.
         keeps_pace && keeps_size && !(has_damage && self.exceeds_table(next.rows, tables))
@@ -317,15 +356,17 @@ impl Burst {
         self.recent.push_front((next.places[1], next.version));
     }
 
-    /// Whether a transaction takes the rows that directly follow the last ones. One of several may have moved since.
+    /// Whether a transaction takes the rows that directly follow the last ones, or that did so before they moved.
     pub(super) fn is_followed_by(&self, next: &Shape) -> bool {
         let distance = next.rows.min(FEW_ROWS) as u16;
+        let follows =
+            |places: [Place; 2], end: Place| places.iter().any(|place| is_after(*place, end, distance));
         (next.operation, &next.table) == (self.last.operation, &self.last.table)
-            && (next.places.iter()).any(|place| is_after(*place, self.last.places[1], distance))
+            && (follows(next.places, self.last.places[1]) || follows(next.origins, self.last.origins[1]))
     }
 
     /// Whether a transaction takes the few rows that directly follow a series of batches.
-    fn is_finished_by(&self, next: &Shape) -> bool {
+    pub(super) fn is_finished_by(&self, next: &Shape) -> bool {
         self.count > 1 && self.last.rows >= FEW_ROWS && next.rows < FEW_ROWS && self.is_followed_by(next)
     }
 
@@ -358,6 +399,7 @@ impl Burst {
                 self.all_rows + next.all_rows,
             );
             self.last.places = next.places;
+            self.last.origins = next.origins;
         }
     }
 

@@ -123,11 +123,13 @@ impl Groups {
             .open
             .iter()
             .filter(|group| group.database == commit.database && group.accepts(&candidate));
-        // A script takes precedence, and then a burst that has reached these rows, and then the most recently active one.
+        // The order of precedence: a script, batches that these rows finish, a burst that has reached these rows, and the
+        // most recently active one.
         let rank = |group: &&Group| {
             let burst = group.burst.as_ref()?;
             let is_elsewhere = shape.is_none_or(|shape| !burst.is_followed_by(shape));
-            Some((is_elsewhere, std::cmp::Reverse(group.ended_at)))
+            let is_unfinished = shape.is_none_or(|shape| !burst.is_finished_by(shape));
+            Some((is_unfinished, is_elsewhere, std::cmp::Reverse(group.ended_at)))
         };
         let mut first = accepting.min_by_key(rank).map(|group| group.first);
         for group in self

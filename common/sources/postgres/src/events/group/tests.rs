@@ -6,8 +6,9 @@ use crate::{
     events::{burst::Lookahead, steps::Steps, tracker::Tracker},
 };
 
-/// Builds transactions from lines of the form `PAUSE_MS OPERATION TABLE [ROWS [FIRST]]`. Every table has 5,000 rows, and
-/// `items` references `orders`. Without the number of the first one, the rows are in no order.
+/// Builds transactions from lines of the form `PAUSE_MS OPERATION TABLE [ROWS [FIRST [NEW]]]`. Every table has 5,000
+/// rows, and `items` references `orders`. Without the number of the first one, the rows are in no order. An update moves
+/// its last row to the number `NEW`.
 fn commits(script: &[&str]) -> Vec<Commit> {
     let mut at = 1_000_000;
     let build = |(index, line): (usize, &&str)| {
@@ -27,6 +28,7 @@ fn commits(script: &[&str]) -> Vec<Commit> {
             Some(first) => [(0, (0, first)), (0, (0, first + rows as u16 - 1))],
             None => [(0, (index as u32 * 37 % 100, 1)); 2],
         });
+        table.rows.last_version = words.get(5).map(|new| (0, (0, new.parse::<u16>().unwrap())));
         let mut lost = None;
         match words[1] {
             "insert" => table.rows.inserted = rows,
@@ -208,6 +210,30 @@ fn a_short_last_batch_does_not_join_the_updates_of_the_application() {
         "1 update a 2 2001",
     ];
     assert_eq!(incidents(&script), [[1, 2, 4]]);
+}
+
+#[test]
+fn a_short_last_batch_joins_the_batches_although_it_also_follows_the_application() {
+    let script = [
+        "0 update a 1 4000",
+        "0 update a 1000 1",
+        "0 update a 1000 1001",
+        "0 update a 1 1999",
+        "0 update a 3 2001",
+    ];
+    assert_eq!(incidents(&script), [[1, 2, 4]]);
+}
+
+#[test]
+fn a_last_batch_joins_although_the_application_moved_its_only_row() {
+    let script = [
+        "0 update a 1 2001 6000",
+        "1 update a 1000 1",
+        "1 update a 1 6000 7000",
+        "1 update a 1000 1001",
+        "1 update a 1 7000 8000",
+    ];
+    assert_eq!(incidents(&script), [[1, 3, 4]]);
 }
 
 #[test]
