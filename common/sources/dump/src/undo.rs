@@ -20,3 +20,4 @@ mod schema;
 pub use capture::{Capture, Options};
 pub use live::{Changes, Choices, Run};
 pub use read::{Blocks, Places};
+pub use schema::{RenamedState, Renames};

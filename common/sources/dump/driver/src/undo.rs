@@ -119,8 +119,8 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
     };
     let mut foreign = std::mem::take(&mut target.foreign).into_iter();
     let mut states = States::new(job, &backup, recover_to, &target);
+    let stop = |lsn, is_inclusive| Stop { lsn, is_inclusive };
     for step in &target.incident.steps {
-        let stop = |lsn, is_inclusive| Stop { lsn, is_inclusive };
         let others = foreign.next().unwrap_or_default();
         capture.ignore(others.removed);
         states.read(stop(step.first, false), |client| {
@@ -130,12 +130,20 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
         states.read(stop(step.last, true), |client| capture.after(client, &step.files))?;
     }
     let phase = Phase::start("undo-stop");
-    let mut notes = states.finish();
-    notes.extend(target.incident.notes.iter().cloned());
+    states.remove_server();
     phase.finish();
     let phase = Phase::start("undo-compare");
-    let changes = capture.finish()?;
+    let mut changes = capture.finish()?;
     phase.finish();
+    if let Some(renames) = changes.later_renames(&target.client)?
+        && let Some(step) = target.incident.steps.first()
+    {
+        let before = states.change(stop(step.first, false), |client| renames.apply(client))?;
+        let after = states.change(stop(target.last_commit, true), |client| renames.apply(client))?;
+        changes.follow(renames, before, after)?;
+    }
+    let mut notes = states.finish();
+    notes.extend(target.incident.notes.iter().cloned());
     Ok(Undo {
         changes,
         target: Live::Physical(Box::new(target)),

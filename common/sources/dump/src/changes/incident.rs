@@ -63,7 +63,7 @@ pub struct Incident {
 /// The tables of an incident as a replay defines them, and whether they are altered before the incident has ended.
 #[derive(Debug, Default)]
 pub struct Definitions {
-    /// The layouts that are known.
+    /// The layouts that are known, including those of the other tables.
     pub(crate) layouts: BTreeMap<TableName, Layout>,
     /// The altered tables whose earlier columns can still be replayed.
     pub tolerated: BTreeMap<TableName, Blanks>,
@@ -92,20 +92,16 @@ impl Incident {
     /// Describes its tables for a replay that has the definitions at this offset.
     pub fn definitions(&self, base: &StoredBase, offset: u64) -> Definitions {
         let mut found = Definitions::default();
-        let known = base
-            .layouts
-            .iter()
-            .filter(|(table, _)| self.tables.contains(table));
-        found.layouts.extend(known.cloned());
+        found.layouts.extend(base.layouts.iter().cloned());
         for (at, ChangedTable { table, layout, .. }) in &self.changed {
-            if !self.tables.contains(table) {
-                continue;
-            }
             if *at < offset {
                 found.layouts.remove(table);
                 found
                     .layouts
                     .extend(layout.clone().map(|layout| (table.clone(), layout)));
+                continue;
+            }
+            if !self.tables.contains(table) {
                 continue;
             }
             let both = found.layouts.get(table).zip(layout.as_ref());

@@ -7,10 +7,12 @@ mod archive;
 mod constraints;
 mod object;
 mod plan;
+mod renames;
 mod state;
 
 pub(super) use constraints::Stages;
 pub(super) use object::is_widening;
+pub use renames::{RenamedState, Renames};
 pub(super) use state::State;
 
 use super::columns::is_named;
@@ -21,7 +23,7 @@ use crate::{
 use object::{Key, Object};
 use plan::{DETAILS, Phase, Plan, STRUCTURAL, Step, VIEW_DATA};
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     time::Duration,
 };
 
@@ -40,10 +42,14 @@ const UNLOGGED_TABLE: &str = "ru";
 pub(super) struct Lost {
     before: State,
     after: State,
+    /// The names of the skipped tables, in SQL syntax.
+    skip_tables: Vec<String>,
     /// The skipped tables, and the objects that cannot be restored without them.
     skipped: HashSet<Key>,
     /// The table and the name of each column whose type the incident changed. It keeps the new type.
     retyped: Vec<(String, String)>,
+    /// The later renames that both states include.
+    renames: Renames,
 }
 
 /// Input for `psql` inside the undo's transaction. Both scripts are empty if there is nothing to do.
@@ -130,8 +136,10 @@ impl Lost {
         Ok(Self {
             before,
             after,
+            skip_tables: skip_tables.to_vec(),
             skipped,
             retyped,
+            renames: Renames::default(),
         })
     }
 
@@ -152,10 +160,10 @@ impl Lost {
         Err(DumpError::undecided(message, arguments.collect()))
     }
 
-    /// Forgets the OIDs, because those of the target are unrelated.
-    pub fn forget_identities(&mut self) {
-        let objects = self.before.objects.iter_mut().chain(&mut self.after.objects);
-        objects.for_each(|object| object.identity = None);
+    /// As [`State::adopt_identities`].
+    pub fn adopt_identities(&mut self, oids: &BTreeMap<u32, u32>) {
+        self.before.adopt_identities(oids);
+        self.after.adopt_identities(oids);
     }
 
     /// The ordinary tables that were dropped or lost a column, in SQL syntax. All their old rows are needed.

@@ -22,6 +22,19 @@ fn newest(protected: &Protected) -> String {
 }
 
 #[test]
+fn a_loop_is_reverted_without_the_updates_of_the_application() {
+    // The rows are not stored in the order of their keys.
+    let protected = start("CREATE INDEX shuffled ON users (md5(name)); CLUSTER users USING shuffled");
+    protected.db.sql(
+        "DO $$ BEGIN FOR n IN 1..1500 LOOP UPDATE users SET name = 'lost' WHERE id = n; COMMIT;
+        IF n % 5 = 0 THEN UPDATE users SET visits = 1 WHERE id = 1 + n * 7919 % 2700; COMMIT; END IF; END LOOP; END $$",
+    );
+    let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
+    assert_eq!(protected.db.sql(INTACT), "2700");
+    assert_eq!(protected.db.sql("SELECT sum(visits) FROM users"), "300");
+}
+
+#[test]
 fn batches_are_undone_together_and_the_work_between_them_is_kept() {
     let protected = start("");
     let batches = (0..3).map(|batch| {
@@ -34,19 +47,6 @@ fn batches_are_undone_together_and_the_work_between_them_is_kept() {
     let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
     assert_eq!(protected.db.sql(INTACT), "2700");
     assert_eq!(protected.db.sql("SELECT sum(visits) FROM users"), "6");
-}
-
-#[test]
-fn a_loop_is_reverted_without_the_updates_of_the_application() {
-    // The rows are not stored in the order of their keys.
-    let protected = start("CREATE INDEX shuffled ON users (md5(name)); CLUSTER users USING shuffled");
-    protected.db.sql(
-        "DO $$ BEGIN FOR n IN 1..1500 LOOP UPDATE users SET name = 'lost' WHERE id = n; COMMIT;
-        IF n % 5 = 0 THEN UPDATE users SET visits = 1 WHERE id = 1 + n * 7919 % 2700; COMMIT; END IF; END LOOP; END $$",
-    );
-    let _ = protected.undo(&newest(&protected), &["--yes"]).ok();
-    assert_eq!(protected.db.sql(INTACT), "2700");
-    assert_eq!(protected.db.sql("SELECT sum(visits) FROM users"), "300");
 }
 
 #[test]
@@ -200,6 +200,27 @@ fn a_dropped_table_that_was_changed_under_another_name_needs_a_decision() {
     assert_eq!(protected.db.sql("SELECT to_regclass('users') IS NULL"), "t");
     let _ = protected.undo(&id, &["--yes", "--skip-table=public.people"]).ok();
     assert_eq!(protected.db.sql(INTACT), "2700");
+}
+
+#[test]
+fn a_dropped_column_comes_back_in_a_table_that_was_renamed_since() {
+    let protected = start(
+        "CREATE TABLE teams (id int PRIMARY KEY); INSERT INTO teams VALUES (1);
+         ALTER TABLE users ADD team int REFERENCES teams; UPDATE users SET team = 1",
+    );
+    let db = &protected.db;
+    db.sql("ALTER TABLE users DROP team");
+    let id = newest(&protected);
+    db.sql(
+        "ALTER TABLE users RENAME TO people; ALTER TABLE teams RENAME TO crews;
+         ALTER INDEX teams_pkey RENAME TO crews_pkey; CREATE TABLE teams (id int PRIMARY KEY)",
+    );
+    let _ = protected.undo(&id, &["--yes"]).ok();
+    assert_eq!(db.sql("SELECT sum(team) FROM people"), "2700");
+    assert_eq!(
+        db.sql("SELECT conrelid::regclass, confrelid::regclass FROM pg_constraint WHERE contype = 'f'"),
+        "people|crews"
+    );
 }
 
 #[test]

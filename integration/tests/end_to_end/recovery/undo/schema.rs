@@ -214,6 +214,23 @@ fn dropped_columns_come_back_and_later_rows_get_the_default() {
 }
 
 #[test]
+fn dropped_objects_come_back_in_tables_that_were_renamed_since() {
+    let case = Case::start();
+    let event =
+        case.accident(r#"ALTER TABLE users DROP team CASCADE, DROP CONSTRAINT recent; DROP TABLE "Or'ders""#);
+    case.sql(
+        r#"ALTER TABLE users RENAME TO "the people"; ALTER INDEX users_pkey RENAME TO people_pkey;
+           ALTER TABLE teams RENAME TO crews; CREATE TABLE teams (name text PRIMARY KEY)"#,
+    );
+    let _ = case.undo(&event, &[]).ok();
+    case.sql(
+        r#"ALTER TABLE "the people" RENAME TO users; ALTER INDEX people_pkey RENAME TO users_pkey;
+           DROP TABLE teams; ALTER TABLE crews RENAME TO teams"#,
+    );
+    case.assert_restored();
+}
+
+#[test]
 fn a_schema_comes_back_after_the_migrations_ran_again() {
     let case = Case::start();
     // The new tables have other owners, and grants from the default privileges.

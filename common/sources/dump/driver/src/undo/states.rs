@@ -88,6 +88,25 @@ impl<'s, 'j> States<'s, 'j> {
         Ok(())
     }
 
+    /// Calls `change` with a new recovery to `stop` that accepts writes, and then removes that server.
+    pub fn change<T>(
+        &mut self,
+        stop: Stop,
+        change: impl FnOnce(&Client) -> holdfast_dump::Result<T>,
+    ) -> Result<T> {
+        self.remove_server();
+        let phase = Phase::start("undo-recover");
+        let state = self.recover(stop)?;
+        phase.finish();
+        let outcome = promote(&state).and_then(|()| change(&state.client));
+        outcome.map_err(|error| state.server.explain(error.into()))
+    }
+
+    /// Stops the server, and removes its files.
+    pub fn remove_server(&mut self) {
+        self.paused = None;
+    }
+
     /// Removes the server, and returns the warnings about its recovery.
     pub fn finish(self) -> Vec<String> {
         self.notes
@@ -142,17 +161,20 @@ impl<'s, 'j> States<'s, 'j> {
 
 /// Releases the locks of the transactions that are open in this state. Returns whether the server is still paused.
 fn unlock(state: &Recovered) -> holdfast_dump::Result<bool> {
-    if state.server.is_paused() {
-        if !state.client.query::<bool>(IS_LOCKED_SQL)? {
-            return Ok(true);
-        }
-        if !state.client.query::<bool>(PROMOTE_SQL)? {
-            return Err(DumpError::new(
-                ErrorKind::Timeout,
-                "the scratch server did not finish its recovery",
-            ));
-        }
+    if state.server.is_paused() && !state.client.query::<bool>(IS_LOCKED_SQL)? {
+        return Ok(true);
     }
-    state.client.roll_back_prepared()?;
+    promote(state)?;
     Ok(false)
+}
+
+/// Ends the recovery, and the transactions that are open in this state.
+fn promote(state: &Recovered) -> holdfast_dump::Result<()> {
+    if state.server.is_paused() && !state.client.query::<bool>(PROMOTE_SQL)? {
+        return Err(DumpError::new(
+            ErrorKind::Timeout,
+            "the scratch server did not finish its recovery",
+        ));
+    }
+    state.client.roll_back_prepared()
 }

@@ -13,7 +13,7 @@ use crate::{
         schema::Schema,
     },
     database::Replica,
-    sql::literal,
+    sql::{identifier, literal},
     undo::{
         Blocks, Changes,
         catalog::{Catalog, refusal},
@@ -90,6 +90,11 @@ impl Capture {
                 .drops
                 .iter()
                 .map(|object| json!({"rel": oid_of(&object.table), "name": object.column, "with_schema": object.with_schema}));
+            replica.keys.execute(&format!(
+                "CREATE DATABASE {} TEMPLATE {};",
+                identifier(&earlier_definitions(replica).database),
+                identifier(&replica.keys.database)
+            ))?;
             repeat_drops(&replica.keys, &json!(Vec::from_iter(drops)), target)?;
         }
         self.after(&replica.keys, &Blocks::new())
@@ -107,7 +112,6 @@ impl Capture {
         let mut changes = self.finish()?;
         changes.is_replayed = true;
         changes.remnants.extend(incident.remnants.iter().cloned());
-        changes.lost.iter_mut().for_each(|lost| lost.forget_identities());
         let by_oid =
             |(name, layout): (TableName, Layout)| Some((*oids.get(&hex::encode(name.key()))?, layout));
         let mut layouts = BTreeMap::from_iter(definitions.layouts.clone().into_iter().filter_map(by_oid));
@@ -141,6 +145,7 @@ impl Capture {
                 .iter_mut()
                 .for_each(|sequence| sequence["oid"] = 0.into());
         }
+        identify_lost(&mut changes, &layouts, replica, target)?;
         check_row_security(&changes.subjects, target)?;
         Ok(changes)
     }
@@ -154,6 +159,35 @@ fn identify(subject: &mut Subject, layout: &Layout) -> Option<()> {
         column.number = layout.number_of(&column.name)?;
     }
     Some(())
+}
+
+/// Gives the tables that the lost objects need their OIDs and their current names on the target. `layouts` are listed by
+/// the OIDs of the scratch server.
+fn identify_lost(
+    changes: &mut Changes,
+    layouts: &BTreeMap<u32, Layout>,
+    replica: &Replica,
+    target: &Client,
+) -> Result<()> {
+    let oids = BTreeMap::from_iter(layouts.iter().map(|(oid, layout)| (*oid, layout.oid)));
+    if let Some(lost) = &mut changes.lost {
+        lost.adopt_identities(&oids);
+    }
+    let Some(renames) = changes.later_renames(target)? else {
+        return Ok(());
+    };
+    let mut before = renames.apply(&earlier_definitions(replica))?;
+    let mut after = renames.apply(&replica.keys)?;
+    before.adopt_identities(&oids);
+    after.adopt_identities(&oids);
+    changes.follow(renames, before, after)
+}
+
+/// The copy of the definitions in which the drops are not repeated.
+fn earlier_definitions(replica: &Replica) -> Client {
+    replica
+        .keys
+        .in_database(&format!("{}_earlier", replica.keys.database))
 }
 
 /// Fails if policies hide rows from the role. On a managed server, no role is a superuser.

@@ -66,8 +66,9 @@ impl Changes {
             if let Some(lost) = &self.lost {
                 let start = setup(&[], &work.schema)?;
                 let is_filled = |table: &str| {
+                    let name = lost.earlier_name(table);
                     (work.selection.parts.iter())
-                        .any(|part| Filler::accepts(part) && part.subject.name == table)
+                        .any(|part| Filler::accepts(part) && part.subject.name == name)
                 };
                 for stages in work
                     .schema

@@ -33,6 +33,8 @@ const INLINE: [&str; 6] = [
     "CHECK CONSTRAINT",
     "SETTING",
 ];
+/// The kinds that need a key, but not its name, because PostgreSQL finds it by its columns.
+const KEY_USERS: [&str; 4] = ["FK CONSTRAINT", "VIEW", "MATERIALIZED VIEW", "RULE"];
 
 /// When a statement runs. All phases but `Values`, `Late` and `Refresh` are tried before the rows are restored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +97,9 @@ impl<'s> Plan<'s> {
                 continue;
             };
             for need in object.needs.iter().filter(|need| !planned.contains_key(*need)) {
+                if key.is_any(&KEY_USERS) && need.is_any(&["CONSTRAINT", "INDEX"]) {
+                    continue;
+                }
                 let identity = after.get(need).and_then(|object| object.identity);
                 let change =
                     match identity.and_then(|identity| live_keys.get(&(need.kind.as_str(), identity))) {

@@ -11,7 +11,7 @@ use crate::{
 };
 use serde::Deserialize;
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     time::Duration,
 };
 
@@ -125,6 +125,16 @@ impl State {
 
     pub(super) fn get(&self, key: &Key) -> Option<&Object> {
         self.objects.get(*self.positions.get(key)?)
+    }
+
+    /// Forgets the OIDs of a loaded dump, because those of the target are unrelated. A table gets its OID on the target
+    /// instead, if `oids` has that under the one of the scratch server.
+    pub(super) fn adopt_identities(&mut self, oids: &BTreeMap<u32, u32>) {
+        for object in &mut self.objects {
+            let identity = object.identity.filter(|_| object.table.is_some());
+            object.identity =
+                identity.and_then(|(class, oid, number)| Some((class, *oids.get(&oid)?, number)));
+        }
     }
 
     fn new(mut entries: Vec<Entry>, all_parts: Vec<Part>) -> Self {
