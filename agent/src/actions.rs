@@ -33,7 +33,7 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
         Some(Action::Command(name)) => {
             context.set_phase(Phase::Run);
             if drill.is_none() && COMMANDS.contains(&name.as_str()) {
-                host::run(context, name, timeout).await?
+                host::run(context, name, work.recovery.as_ref(), timeout).await?
             } else {
                 command::run(context, name, drill, timeout).await?
             }

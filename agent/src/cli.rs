@@ -72,8 +72,8 @@ enum Command {
     },
     /// Allow the recovery of a lost host on a host that has already joined.
     ///
-    /// `holdfastctl host recover` prints the complete command. The recovery may replace the listed paths, restart the
-    /// services that use them, and protect them. The permission ends when it has succeeded.
+    /// `holdfastctl host recover` prints the complete command. The recovery may replace the listed paths, recreate the lost
+    /// host's accounts, firewall, services, crontabs and hooks, and protect the data. The permission ends when it has succeeded.
     #[command(after_help = ALLOW_RECOVERY_EXAMPLES)]
     AllowRecovery {
         /// Name of the lost host.
@@ -403,7 +403,13 @@ async fn run(command: Command) -> Result<()> {
 }
 
 fn allow_recovery(consent: &Consent) -> Result<()> {
-    consent.save()?;
+    // If the sessions cannot be listed, the recovery finds that itself before it loads a firewall.
+    let logins = crate::restore::host::firewall::logins().unwrap_or_default();
+    Consent {
+        logins,
+        ..consent.clone()
+    }
+    .save()?;
     report(&format!(
         "allowed the recovery of {}; `holdfastctl host recover` continues it\n",
         consent.host

@@ -3,14 +3,16 @@
 //! Coverage is decided here, because only the agent knows the server behind a section of `agent.toml`, and the
 //! symbolic links and mounts behind a path.
 
+use crate::restore::host::inventory;
 use holdfast_core::Name;
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
+    detect,
     setup::{coverage::HostSources, discovery::Servers},
 };
-use holdfast_proto::v1::{AgentMessage, AskDiscovery, DiscoveryReport, agent_message::Body};
-use std::{sync::Arc, time::Duration};
+use holdfast_proto::v1::{AgentMessage, AskDiscovery, DiscoveredItem, DiscoveryReport, agent_message::Body};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 use tokio::sync::{mpsc, watch};
 
 /// Minimum pause between two scans. It limits the load that requests can cause.
@@ -54,5 +56,45 @@ fn report(config: Arc<Config>, agent: Name, request: AskDiscovery) -> DiscoveryR
     for (_, driver) in setups {
         driver.discover(&host, &servers, &mut report);
     }
+    add_application_files(&host, &mut report);
     report
+}
+
+/// Adds the paths that the host's services need, according to its last inventory, and that no source covers.
+fn add_application_files(host: &HostSources, report: &mut DiscoveryReport) {
+    let Some(inventory) = inventory::saved(&host.config.state_dir) else {
+        return;
+    };
+    let roots = host.roots(&mut Vec::new());
+    let mounts = detect::mounts_of("self");
+    let is_covered = |path: &Path| {
+        report.items.iter().any(|item| path == Path::new(&item.location))
+            || roots.iter().any(|root| root.includes(path, &mounts))
+    };
+    let mut lacking = BTreeMap::new();
+    // A server is an item of its own.
+    for unit in inventory
+        .units
+        .active
+        .keys()
+        .filter(|unit| !inventory.is_server_unit(unit))
+    {
+        lacking.extend(
+            inventory
+                .lacks_of(unit, is_covered)
+                .into_iter()
+                .map(|(path, _)| (path, unit)),
+        );
+    }
+    let items = lacking
+        .into_iter()
+        .take(detect::FOUND_MAX)
+        .map(|(path, unit)| DiscoveredItem {
+            kind: "files".into(),
+            location: path.display().to_string(),
+            description: format!("needed by {unit}"),
+            note: "without it, the recovery of this host does not start that unit".into(),
+            ..DiscoveredItem::default()
+        });
+    report.items.extend(items);
 }

@@ -3,6 +3,7 @@
 
 pub mod backup;
 mod dispatch;
+mod inventory;
 mod low_priority;
 pub mod restore_process;
 mod slots;
@@ -455,7 +456,7 @@ impl Jobs {
             }
             _ => None,
         };
-        let mut result = execute(context, offer, self.source_lock(offer)).await;
+        let mut result = execute(context, offer, self.source_lock(offer), self.restores.as_ref()).await;
         result
             .findings
             .extend(sources::findings(Code::Warning, Vec::from_iter(warning)));

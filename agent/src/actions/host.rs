@@ -4,65 +4,93 @@ use super::command;
 use crate::restore::{
     consent::{Consent, Stage},
     host::{
+        agent_settings,
         data::server_of,
-        services::{self, systemctl},
+        services::{self, list},
+        start, surroundings,
     },
 };
 use holdfast_core::{Fault, Result, fault, shell};
 use holdfast_engine::{blocking::blocking, job_context::JobContext, running::RunningAgent};
 use holdfast_net::durable;
 use holdfast_policy::host_recovery::{START_DATABASES, START_SERVICES, STOP};
+use holdfast_proto::v1::HostRecovery;
 use holdfast_restore::command::{CommandLine, Invocation, Process};
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 /// Maximum size of the output of `protect` that is searched for its problems.
 const LOG_MAX: usize = 4 << 20;
-/// How long a service gets to fail after its start. Most units do not report when they are ready.
-const SETTLING_TIME: Duration = Duration::from_secs(3);
 
-pub(super) async fn run(context: &JobContext, name: &str, timeout: Option<Duration>) -> Result<String> {
+pub(super) async fn run(
+    context: &JobContext,
+    name: &str,
+    recovery: Option<&HostRecovery>,
+    timeout: Option<Duration>,
+) -> Result<String> {
     let mut consent = Consent::require(&context.config.state_dir)?;
     match (name, consent.progress.stage) {
         (STOP, _) => {
+            let obstacles = check(context, &mut consent, recovery).await?;
+            if !obstacles.is_empty() {
+                return Err(fault::conflict(obstacles.join(". ")));
+            }
             consent.progress.aside = consent.aside_root().join(context.job.to_string());
             blocking(move || stop(consent)).await
         }
         (START_DATABASES, Stage::Restoring | Stage::Started) => {
-            blocking(move || start_databases(consent)).await
+            blocking(move || start::databases(consent)).await
         }
-        (START_SERVICES, Stage::Started) => blocking(move || start_services(&consent)).await,
-        (_, Stage::Started) => protect(context, name, timeout).await,
+        (START_SERVICES, Stage::Started) => blocking(move || start::services(&consent)).await,
+        (_, Stage::Started) => protect(context, consent, name, timeout).await,
         _ => Err(fault::conflict(
             "the earlier steps of the recovery have not run on this host",
         )),
     }
 }
 
-fn list<'u>(units: impl IntoIterator<Item = &'u String>) -> String {
-    let list = Vec::from_iter(units.into_iter().map(String::as_str)).join(", ");
-    if list.is_empty() {
-        "no service".into()
-    } else {
-        list
-    }
+/// Compares this host with the lost one, and returns the differences that need a decision.
+pub(super) async fn check(
+    context: &JobContext,
+    consent: &mut Consent,
+    recovery: Option<&HostRecovery>,
+) -> Result<Vec<String>> {
+    consent.require_unused()?;
+    let recovery = recovery.ok_or_else(|| fault::unsupported("upgrade the controllers to recover a host"))?;
+    surroundings::load(context, consent, recovery).await?;
+    let config = Arc::clone(&context.config);
+    let consent = consent.clone();
+    blocking(move || Ok(surroundings::obstacles(&config, &consent))).await
 }
 
-/// Returns warnings about the services that the recovery would stop and start.
+/// Returns warnings about the services that the recovery would stop, or would not start.
 pub(super) async fn preview(consent: &mut Consent) -> Result<Vec<String>> {
-    consent.require_unused()?;
     let owned = consent.clone();
     consent.progress.cleared.clear();
-    consent
-        .progress
-        .stopped
-        .extend(blocking(move || services::find(&owned)).await?);
+    let (found, held) = blocking(move || {
+        let held = start::held(&owned)
+            .into_iter()
+            .filter(|(_, lacks)| !lacks.is_empty());
+        let held = Vec::from_iter(held.map(|(unit, lacks)| {
+            let lacks = Vec::from_iter(lacks.iter().map(|path| path.to_string_lossy()));
+            format!(
+                "{unit} will not be started, because no restored source has {}",
+                lacks.join(", ")
+            )
+        }));
+        Ok((services::find(&owned)?, held))
+    })
+    .await?;
+    consent.progress.stopped.extend(found);
     let stopped = &consent.progress.stopped;
-    let unknown =
-        (consent.scope.services.iter()).filter(|name| !stopped.contains_key(&services::full_name(name)));
-    let mut warnings = vec![format!(
-        "the recovery stops and restarts {}",
-        list(stopped.keys())
-    )];
+    let is_known = |unit: &String| {
+        stopped.contains_key(unit)
+            || consent
+                .lost_services()
+                .is_some_and(|lost| lost.units.installed.contains(unit))
+    };
+    let unknown = (consent.scope.services.iter()).filter(|name| !is_known(&services::full_name(name)));
+    let mut warnings = vec![format!("the recovery stops {}", list(stopped.keys()))];
+    warnings.extend(held);
     warnings.extend(
         unknown.map(|name| format!("there is no service {name}, unless the recovery restores its unit")),
     );
@@ -70,7 +98,6 @@ pub(super) async fn preview(consent: &mut Consent) -> Result<Vec<String>> {
 }
 
 fn stop(mut consent: Consent) -> Result<String> {
-    consent.require_unused()?;
     consent.progress.stage = Stage::Restoring;
     consent.progress.cleared.clear();
     consent.progress.begun.clear();
@@ -80,6 +107,8 @@ fn stop(mut consent: Consent) -> Result<String> {
         server_of(&kind).map_or(Ok(()), |server| server.stop(&dir))?;
     }
     consent.save_progress()?;
+    services::block(&consent)?;
+    surroundings::prepare(&consent)?;
     Ok(format!(
         "stopped {}; replaced files go to {}",
         list(consent.progress.stopped.keys()),
@@ -87,103 +116,27 @@ fn stop(mut consent: Consent) -> Result<String> {
     ))
 }
 
-fn start_databases(mut consent: Consent) -> Result<String> {
-    if services::has_systemd() {
-        systemctl(&["daemon-reload"])?;
-    }
-    let mut results = Vec::new();
-    for (dir, kind) in &consent.progress.servers {
-        let Some((driver, server)) = holdfast_drivers::setup(kind).zip(server_of(kind)) else {
-            continue;
-        };
-        let unit = services::unit_for(&consent, server, dir);
-        if let Some(unit) = &unit {
-            systemctl(&["stop", "--", unit])?;
-            server.stop(dir)?;
-            systemctl(&["enable", "--now", "--", unit])?;
-        }
-        // Debian's unit for PostgreSQL succeeds even if the server does not start.
-        let (is_running, dir) = (driver.live_directories().contains(dir), dir.display());
-        results.push(match (unit, is_running) {
-            (Some(unit), true) => format!("started {unit}"),
-            (None, true) => {
-                format!("the server in {dir} runs without a service, so it does not start at boot")
-            }
-            (Some(unit), false) => {
-                return Err(fault::conflict(format!(
-                    "no server runs in {dir}; see: journalctl -u {unit}"
-                )));
-            }
-            (None, false) => {
-                return Err(fault::conflict(format!(
-                    "no service was found for {dir}; start its server"
-                )));
-            }
-        });
-    }
-    consent.progress.stage = Stage::Started;
-    consent.save_progress()?;
-    Ok(if results.is_empty() {
-        "no database server was restored".into()
-    } else {
-        results.join("; ")
-    })
-}
-
-/// Tries every service, so that one failure does not keep the others down.
-fn start_services(consent: &Consent) -> Result<String> {
-    let named = BTreeSet::from_iter(
-        consent
-            .scope
-            .services
-            .iter()
-            .map(|name| services::full_name(name)),
-    );
-    let stopped = consent
-        .progress
-        .stopped
-        .iter()
-        .filter(|(_, dir)| !consent.progress.servers.contains_key(*dir));
-    let mut units = Vec::from_iter(BTreeSet::from_iter(stopped.map(|(unit, _)| unit).chain(&named)));
-    // A socket cannot start while its service is running.
-    units.sort_by_key(|unit| unit.ends_with(".service"));
-    let mut problems = Vec::new();
-    for unit in &units {
-        let verb: &[&str] = if named.contains(*unit) {
-            &["enable", "--now"]
-        } else {
-            &["start"]
-        };
-        problems.extend(
-            systemctl(&[verb, &["--", unit]].concat())
-                .err()
-                .map(|error| error.to_string()),
-        );
-    }
-    if problems.is_empty() && !units.is_empty() {
-        std::thread::park_timeout(SETTLING_TIME);
-        let inactive = units
-            .iter()
-            .filter(|unit| systemctl(&["is-active", "--", unit]).is_err());
-        problems.extend(inactive.map(|unit| format!("{unit} is not running; see: journalctl -u {unit}")));
-    }
-    if problems.is_empty() {
-        return Ok(format!("started {}", list(units)));
-    }
-    Err(fault::conflict(problems.join("; ")))
-}
-
 /// Runs `protect recovered`, which allows only the data that this host has restored.
-async fn protect(context: &JobContext, name: &str, timeout: Option<Duration>) -> Result<String> {
+async fn protect(
+    context: &JobContext,
+    mut consent: Consent,
+    name: &str,
+    timeout: Option<Duration>,
+) -> Result<String> {
     let state_dir = context.config.state_dir.clone();
     let agent = RunningAgent::find(&state_dir)
         .ok_or_else(|| fault::conflict("the agent was not found; restart it"))?;
     let program = std::env::current_exe().map_err(fault::io_at("find", Path::new("holdfast-agent")))?;
-    let [program, config] = [program, agent.config].map(|path| shell::quoted(&path.to_string_lossy()));
+    let [program, config] = [&program, &agent.config].map(|path| shell::quoted(&path.to_string_lossy()));
+    let settings = consent.lost_services().map(|lost| lost.agent.clone());
+    let declines_restores = settings
+        .iter()
+        .any(|settings| settings.restore_targets.is_empty());
+    let option = if declines_restores { " --no-restore" } else { "" };
     let invocation = Invocation {
         label: "`holdfast-agent protect recovered`".into(),
         line: CommandLine::script(&format!(
-            "exec {program} protect recovered --yes --config {config}"
+            "exec {program} protect recovered --yes --config {config}{option}"
         ))
         .map_err(fault::internal)?,
         working_dir: Some("/".into()),
@@ -192,6 +145,11 @@ async fn protect(context: &JobContext, name: &str, timeout: Option<Duration>) ->
     };
     let (log, cancel) = (command::log_path(context, name), Arc::clone(&context.cancel));
     blocking(move || {
+        if let Some(settings) = &settings {
+            agent_settings::restore(&consent, settings, &agent.config)?;
+        }
+        consent.progress.allows_backups = true;
+        consent.save_progress()?;
         if let Err(error) = Process::start_logged(&invocation, command::open_log(&log)?, &cancel)?.wait() {
             let output = durable::read_text(&log, LOG_MAX).unwrap_or_default();
             let start = output
@@ -205,6 +163,9 @@ async fn protect(context: &JobContext, name: &str, timeout: Option<Duration>) ->
                 error.kind,
                 format!("the data is restored, but see {}: {problems}", log.display()),
             ));
+        }
+        if let Some(settings) = &settings {
+            agent_settings::allow_undos(settings, &agent.config)?;
         }
         Consent::revoke(&state_dir)?;
         Ok("the restored data is protected".into())

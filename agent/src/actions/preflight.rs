@@ -148,8 +148,10 @@ impl Preflight<'_> {
         let (context, drill) = (self.context, work.drill.as_deref());
         match &work.action {
             Some(Action::Command(name)) if drill.is_none() && COMMANDS.contains(&name.as_str()) => {
-                let consent = Consent::require(&context.config.state_dir)?;
+                let mut consent = Consent::require(&context.config.state_dir)?;
                 if name == STOP {
+                    self.obstacles =
+                        super::host::check(context, &mut consent, work.recovery.as_ref()).await?;
                     self.warnings = super::host::preview(self.recovery.insert(consent)).await?;
                 }
                 Ok(())

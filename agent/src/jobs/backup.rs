@@ -16,6 +16,7 @@ use holdfast_engine::{
         measures,
     },
 };
+use holdfast_inventory::Inventory;
 use holdfast_job::gap::{self, Cause, Gap};
 use holdfast_net::{client::Connection, retry::Backoff, status::from_status};
 use holdfast_proto::v1::{
@@ -56,12 +57,18 @@ pub struct BackupOutcome {
     pub gaps: Vec<Gap>,
 }
 
-/// Backs up a source, running its hooks before and after.
-pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<BackupOutcome> {
+/// Backs up a source, running its hooks before and after. The snapshot gets the inventory `host`.
+pub async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    work: Work,
+    host: Option<Box<Inventory>>,
+) -> Result<BackupOutcome> {
     let driver = kinds::driver(work.kind())?;
     let labels = SnapshotLabels {
         kind: work.recorded_kind(),
         selection_hash: measures::selection(&work, |settings| driver.selecting_settings(settings)),
+        host,
     };
     let implementation = open_source(context, source, work)?;
     let backup = run_capture(context, source, labels, implementation.as_ref());
@@ -263,12 +270,24 @@ fn with_all_gaps(mut outcome: Outcome, missing_hooks: Option<Gap>) -> Outcome {
     outcome
 }
 
-/// Facts about the source's settings that are recorded with the snapshot.
+fn with_inventory(mut root: Root, host: &Inventory, capture: &dyn Capture) -> Result<Root> {
+    let inventory = Inventory {
+        replicas: capture.replicas(),
+        ..host.clone()
+    };
+    if let Some(first) = root.sealed.trees.first_mut() {
+        first.entry.tree_attributes().inventory = Some(inventory.encode()?);
+    }
+    Ok(root)
+}
+
+/// Facts about the source's settings and its host that are recorded with the snapshot.
 struct SnapshotLabels {
     /// The source kind to record in the root object.
     kind: Option<Name>,
     /// The hash of the settings that select the source's data, from [`measures::selection`].
     selection_hash: u64,
+    host: Option<Box<Inventory>>,
 }
 
 /// One backup in an open session.
@@ -463,6 +482,13 @@ impl BackupRun<'_> {
         }
         let mut root = Root { clear, sealed };
         let signer = &self.context.state.signing;
+        if let Some(host) = &self.labels.host {
+            let complete = with_inventory(root.clone(), host, capture);
+            match complete.and_then(|complete| Ok(complete.encode(keys, signer)?)) {
+                Ok(encoded) => return Ok(encoded),
+                Err(error) => tracing::warn!(%error, "the backup has no inventory of this host"),
+            }
+        }
         match root.encode(keys, signer) {
             Err(RepoError::TooLarge { .. }) if self.labels.kind.is_none() => {
                 tracing::warn!("the source has too many roots to record their parent directories");

@@ -1,9 +1,9 @@
 //! Calls the implementation of a job's kind of work, in the agent or in a restore process.
 
-use super::{backup, low_priority};
+use super::{backup, inventory, low_priority};
 use crate::{
     actions,
-    restore::{by_kind, host, job, test_restore, undo},
+    restore::{by_kind, host, job, service::RestoreService, test_restore, undo},
 };
 use holdfast_core::{Code, Fault, Result, SourceRef, fault};
 use holdfast_driver_postgres::jobs::{cluster, configuration};
@@ -17,13 +17,14 @@ use holdfast_proto::v1::{BackupWork, CheckFinding, JobOffer, JobResult, job_offe
 use holdfast_restore::{RestoreError, shown};
 use std::{path::Path, sync::Arc};
 
-/// Runs a job in this process. A backup holds `source_lock` while it runs.
+/// Runs a job in this process. A backup holds `source_lock` while it runs, and has `service` read the host's inventory.
 pub(super) async fn execute(
     context: &Arc<JobContext>,
     offer: &JobOffer,
     source_lock: Arc<tokio::sync::Mutex<()>>,
+    service: Option<&RestoreService>,
 ) -> JobResult {
-    let mut result = match dispatch(context, offer, &source_lock).await {
+    let mut result = match dispatch(context, offer, &source_lock, service).await {
         Ok(result) => {
             let stats = result.stats.as_ref();
             tracing::info!(
@@ -57,6 +58,7 @@ async fn dispatch(
     context: &Arc<JobContext>,
     offer: &JobOffer,
     source_lock: &tokio::sync::Mutex<()>,
+    service: Option<&RestoreService>,
 ) -> Result<JobResult> {
     use job_offer::Work as Kind;
     if let Some(result) = Box::pin(host::run(context, offer, source_of(offer).ok())).await? {
@@ -67,7 +69,8 @@ async fn dispatch(
             let (source, work) = (source_of(offer)?, backup_work(work)?);
             let _guard = source_lock.lock().await;
             tracing::info!(%source, "backup started");
-            let outcome = backup::run(context, &source, work).await;
+            let host = Box::pin(inventory::for_backup(context, &source, service)).await;
+            let outcome = backup::run(context, &source, work, host.map(Box::new)).await;
             outcome.map(backup_result).map_err(or_interruption)
         }
         Some(Kind::Restore(spec)) => job::run(context, &source_of(offer)?, spec).await,

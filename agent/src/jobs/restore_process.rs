@@ -2,7 +2,7 @@
 //! input.
 
 use crate::{
-    jobs::{dispatch, low_priority, slots::Class},
+    jobs::{dispatch, inventory, low_priority, slots::Class},
     kinds::load_config,
     restore::{
         service::{
@@ -140,6 +140,11 @@ async fn run_job(
             job_request.agent
         )));
     }
+    if job_request.saves_inventory {
+        return inventory::save(Arc::new(config))
+            .await
+            .map(|()| succeeded(Vec::new()));
+    }
     // A request without a job offer asks for the scratch directory to be cleared.
     let Some(offer) = job_request.offer else {
         return clear_scratch(&config).await;
@@ -157,7 +162,7 @@ async fn run_job(
     context.begin_trace(&span, &offer);
     let restoring = async {
         tokio::select! {
-            result = dispatch::execute(&context, &offer, Arc::default()) => result,
+            result = dispatch::execute(&context, &offer, Arc::default(), None) => result,
             never = receive_requests(input, &context, stop) => match never {},
             never = report_progress(&context, updates) => match never {},
         }
@@ -232,6 +237,7 @@ mod tests {
 
     fn foreign_request(offer: Option<JobOffer>) -> JobRequest {
         JobRequest {
+            saves_inventory: false,
             agent: "another/agent".into(),
             offer,
         }

@@ -1,12 +1,16 @@
 //! The consent of this host's owner to the recovery of a lost host, and the progress of that recovery.
 //!
-//! Only a command on this host gives the consent. It lists every path that the recovery may replace.
+//! Only a command on this host gives the consent. It lists the data that the recovery may replace, and also covers
+//! the accounts, firewall, units, crontabs and hooks in the lost host's inventory.
 
 use holdfast_core::{Fault, Name, Result, fault};
+use holdfast_inventory::Inventory;
 use holdfast_net::durable;
+use holdfast_policy::host_recovery::{Aspect, Decisions};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
     path::{Component, Path, PathBuf},
 };
 
@@ -38,6 +42,7 @@ pub(crate) enum Stage {
 
 /// What a recovery has done so far.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Progress {
     pub stage: Stage,
     /// The directory that receives the replaced files.
@@ -45,12 +50,23 @@ pub(crate) struct Progress {
     /// The paths whose former content has been moved aside in this run.
     pub cleared: BTreeSet<PathBuf>,
     /// The snapshots of files whose restore this run has begun.
-    #[serde(default)]
     pub begun: BTreeSet<holdfast_core::SnapshotId>,
     /// The services that were stopped, each with its working directory.
     pub stopped: BTreeMap<String, PathBuf>,
     /// The kind of each data directory that was restored for a server.
     pub servers: BTreeMap<PathBuf, String>,
+    /// The inventory of the lost host, if its snapshots have one.
+    pub lost: Option<Box<Inventory>>,
+    pub decisions: Decisions,
+    /// Whether the services have had their turn, so that a backup would record the complete host.
+    pub allows_backups: bool,
+}
+
+/// The addresses of an SSH session on this host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Login {
+    pub server: SocketAddr,
+    pub client: IpAddr,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -59,6 +75,9 @@ pub(crate) struct Consent {
     pub host: Name,
     pub scope: Scope,
     pub progress: Progress,
+    /// The sessions at the time of the consent. The recovery must not lock them out.
+    #[serde(default)]
+    pub logins: BTreeSet<Login>,
     #[serde(skip)]
     pub state_dir: PathBuf,
 }
@@ -70,11 +89,13 @@ impl Consent {
         let mut progress = earlier.map(|earlier| earlier.progress).unwrap_or_default();
         if progress.stage == Stage::Started {
             progress.stage = Stage::Waiting;
+            progress.allows_backups = false;
         }
         let this = Self {
             host,
             scope,
             progress,
+            logins: BTreeSet::new(),
             state_dir: state_dir.into(),
         };
         let is_plain = |path: &Path| {
@@ -110,11 +131,7 @@ impl Consent {
 
     pub fn save(&self) -> Result<()> {
         let bytes = serde_json::to_vec(self).map_err(fault::internal)?;
-        Ok(durable::write(
-            &self.state_dir.join(FILE),
-            &bytes,
-            durable::PRIVATE_FILE,
-        )?)
+        Ok(durable::write(&self.file(), &bytes, durable::PRIVATE_FILE)?)
     }
 
     /// Saves the progress, without reverting what the owner has changed or revoked in the meantime.
@@ -138,6 +155,23 @@ impl Consent {
             ));
         }
         Ok(())
+    }
+
+    /// The file that exists as long as the consent.
+    pub fn file(&self) -> PathBuf {
+        self.state_dir.join(FILE)
+    }
+
+    /// The lost host's inventory, if it records the services.
+    pub fn lost_services(&self) -> Option<&Inventory> {
+        (self.progress.lost.as_deref()).filter(|lost| !lost.unread.contains(&Aspect::Services))
+    }
+
+    /// The lost host's inventory, if its firewall is to replace that of this host.
+    pub fn firewall_to_restore(&self) -> Option<&Inventory> {
+        let is_accepted = self.progress.decisions.accepts(Aspect::Firewall);
+        (self.progress.lost.as_deref())
+            .filter(|lost| !lost.unread.contains(&Aspect::Firewall) && !is_accepted)
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {

@@ -2,11 +2,20 @@
 //!
 //! Such a restore first moves the new installation's files aside. It can be repeated, and then continues its own work.
 
+mod accounts;
+pub(crate) mod agent_settings;
 mod aside;
 pub(crate) mod data;
 pub(crate) mod files;
+pub(crate) mod firewall;
+mod gates;
+pub(crate) mod inventory;
 mod layout;
+mod paths;
 pub(crate) mod services;
+pub(crate) mod start;
+pub(crate) mod surroundings;
+pub(crate) mod tools;
 
 use super::{
     by_kind,
@@ -44,7 +53,7 @@ pub(crate) async fn run(
     };
     let is_data = |target: &str| consent.scope.data.iter().any(|dir| dir == Path::new(target));
     let (id, target) = match (&offer.work, consent.progress.stage) {
-        (Some(Work::Backup(_)), Stage::Waiting | Stage::Restoring) => {
+        (Some(Work::Backup(_)), _) if !consent.progress.allows_backups => {
             return Err(fault::denied(format!(
                 "this host is not backed up until it is recovered; run: holdfastctl host recover {}",
                 consent.host

@@ -74,18 +74,26 @@ impl RestoreService {
         let Some(connection) = self.connect(scratch).await? else {
             return Ok(false);
         };
-        let (mut input, mut output) = connection.into_split();
+        let job_request = JobRequest {
+            agent: qualified_name(agent),
+            ..JobRequest::default()
+        };
+        ask(connection, job_request).await.map(|()| true)
+    }
+
+    /// Has the service save the inventory of this host in the state directory.
+    pub async fn save_inventory(&self, agent: &Membership) -> Result<()> {
+        let connection = UnixStream::connect(&self.socket).await;
         let job_request = JobRequest {
             agent: qualified_name(agent),
             offer: None,
+            saves_inventory: true,
         };
-        send(&mut output, &Request::from(job_request)).await?;
-        let result = await_result(&mut input, |_| {}).await?;
-        if result.has_succeeded() {
-            return Ok(true);
-        }
-        let kind = ErrorKind::from_wire(&result.error_kind).unwrap_or(ErrorKind::Internal);
-        Err(Fault::new(kind, result.error))
+        ask(
+            connection.map_err(fault::io_at("connect to", &self.socket))?,
+            job_request,
+        )
+        .await
     }
 
     /// Connects to the service. Returns `None` if it is not listening and this process can write to `target` itself.
@@ -146,6 +154,18 @@ pub(crate) fn qualified_name(agent: &Membership) -> String {
     format!("{}/{}", agent.cluster, agent.name)
 }
 
+/// Sends a request that is not a job, and waits for its result.
+async fn ask(connection: UnixStream, job_request: JobRequest) -> Result<()> {
+    let (mut input, mut output) = connection.into_split();
+    send(&mut output, &Request::from(job_request)).await?;
+    let result = await_result(&mut input, |_| {}).await?;
+    if result.has_succeeded() {
+        return Ok(());
+    }
+    let kind = ErrorKind::from_wire(&result.error_kind).unwrap_or(ErrorKind::Internal);
+    Err(Fault::new(kind, result.error))
+}
+
 async fn delegate(connection: UnixStream, context: &JobContext, offer: &JobOffer) -> Result<JobResult> {
     let (mut input, mut output) = connection.into_split();
     let limits = context.limits.in_force().asked;
@@ -156,6 +176,7 @@ async fn delegate(connection: UnixStream, context: &JobContext, offer: &JobOffer
             limits: limits.clone(),
             ..offer.clone()
         }),
+        saves_inventory: false,
     };
     send(&mut output, &Request::from(job_request)).await?;
     tracing::info!("passed the job to the restore service");

@@ -8,7 +8,7 @@ use crate::{
     task::{ApprovalStep, NamedStep, NotifyStep, Operation, PromoteStep, StandbyStep, Task},
 };
 use holdfast_core::{Name, SourceRef};
-use holdfast_policy::{RestoreStep, millis};
+use holdfast_policy::{RestoreStep, host_recovery::STOP, millis};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
@@ -116,7 +116,7 @@ impl RecoveryPlan {
         let commands = self.steps.iter().filter_map(|step| step.command.as_ref());
         commands
             .map(|command| command.name.as_str())
-            .any(|name| name == holdfast_policy::host_recovery::STOP)
+            .any(|name| name == STOP)
     }
 
     /// Parses and validates a plan.
@@ -303,6 +303,13 @@ impl Step {
     }
 
     fn operation(&self) -> Result<Operation, String> {
+        let others = self
+            .command
+            .iter()
+            .filter(|command| command.name.as_str() != STOP);
+        if others.chain(&self.check).any(|step| !step.decisions.is_empty()) {
+            return Err(format!("`decisions` applies only to the command {STOP}"));
+        }
         let all = [
             self.command.clone().map(Operation::Command),
             self.check.clone().map(Operation::Check),

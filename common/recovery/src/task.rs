@@ -1,7 +1,7 @@
 //! The operations that a step of a recovery plan can perform, and the flattened tasks that a run executes.
 
 use holdfast_core::{Name, SourceRef};
-use holdfast_policy::RestoreStep;
+use holdfast_policy::{RestoreStep, host_recovery::Decisions};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, num::NonZeroU32, ops::Not};
 
@@ -15,6 +15,9 @@ pub struct NamedStep {
     pub agent: Name,
     /// The `NAME` of the `[action.NAME]` or `[check.NAME]` section.
     pub name: Name,
+    /// Only for the command that begins the recovery of a host.
+    #[serde(default, skip_serializing_if = "Decisions::is_empty")]
+    pub decisions: Decisions,
 }
 
 /// Builds a PostgreSQL standby from the newest backup.

@@ -27,7 +27,7 @@ mod test_restore;
 mod tests;
 mod version;
 
-pub use action::{Action, ActionSpec, Requirement};
+pub use action::{Action, ActionSpec, HostRecovery, Requirement};
 pub use anomaly::{Anomalies, Comparison, Incident};
 pub use cluster_restore::ClusterRestoreSpec;
 pub use drill::{DrillRestoreSpec, StoreContents};

@@ -9,7 +9,9 @@ use super::{
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{Action, ActionSpec, JobState, JobWork, RecoveryPoint, Requirement, RestoreStep},
+        model::{
+            Action, ActionSpec, HostRecovery, JobState, JobWork, RecoveryPoint, Requirement, RestoreStep,
+        },
         recovery::NewJob,
     },
     cluster::mirror::tail_spans::TailSpans,
@@ -17,7 +19,8 @@ use crate::{
     recovery::restore::{self, Goal},
 };
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
-use holdfast_recovery::{Operation, Run, RunKind, StandbyStep, StepRun, StepState, Task};
+use holdfast_policy::host_recovery::STOP;
+use holdfast_recovery::{NamedStep, Operation, Run, RunKind, StandbyStep, StepRun, StepState, Task};
 
 /// A job to create, before it has an ID.
 pub(crate) struct JobOrder {
@@ -138,6 +141,7 @@ pub(crate) fn task_jobs(
             &step.agent,
             Action::Command {
                 name: step.name.clone(),
+                recovery: host_recovery(view, tails, run, step, now)?,
             },
         ),
         Operation::Check(step) => action_job(
@@ -186,6 +190,33 @@ pub(crate) fn task_jobs(
         orders: vec![order],
         ..TaskJobs::default()
     })
+}
+
+/// The arguments of `step`, if it begins the recovery of a host.
+fn host_recovery(
+    view: &CatalogView,
+    tails: &TailSpans,
+    run: &Run,
+    step: &NamedStep,
+    now: UnixMillis,
+) -> Result<Option<HostRecovery>> {
+    if step.name.as_str() != STOP {
+        return Ok(None);
+    }
+    let mut snapshots = Vec::new();
+    for (task, _) in examined_tasks(run).filter(|(task, _)| matches!(task.operation, Operation::Restore(_))) {
+        let jobs = match task_jobs(view, tails, run, task, now) {
+            // That step reports the refusal itself.
+            Err(Error::Refused(_)) => continue,
+            other => other?,
+        };
+        let own = (jobs.orders.iter().zip(&jobs.points)).filter(|(order, _)| order.agent == step.agent);
+        snapshots.extend(own.map(|(_, point)| point.snapshot));
+    }
+    Ok(Some(HostRecovery {
+        snapshots,
+        decisions: step.decisions.clone(),
+    }))
 }
 
 /// The tasks that a check or a dry run examines, including undo steps. Each comes with a flag that says whether the

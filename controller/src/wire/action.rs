@@ -4,7 +4,7 @@ use super::{wire_cluster_restore, wire_restore, wire_source_restore};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{Action, ActionSpec, JobWork, Requirement},
+        model::{Action, ActionSpec, HostRecovery, JobWork, Requirement},
     },
     error::Result,
 };
@@ -13,7 +13,7 @@ use holdfast_proto::v1::{self, action_work, step_requirement::Work};
 /// Converts an action to the work of a job offer.
 pub fn wire_action(view: &CatalogView, spec: &ActionSpec) -> Result<v1::ActionWork> {
     let action = match &spec.action {
-        Action::Command { name } => action_work::Action::Command(name.to_string()),
+        Action::Command { name, .. } => action_work::Action::Command(name.to_string()),
         Action::Check { name } => action_work::Action::Check(name.to_string()),
         Action::BuildStandby {
             name,
@@ -37,11 +37,24 @@ pub fn wire_action(view: &CatalogView, spec: &ActionSpec) -> Result<v1::ActionWo
             })
         }
     };
+    let recovery = match &spec.action {
+        Action::Command { recovery, .. } => recovery.as_ref().map(wire_recovery),
+        _ => None,
+    };
     Ok(v1::ActionWork {
         action: Some(action),
+        recovery,
         drill: spec.drill.as_ref().map(ToString::to_string),
         timeout_ms: spec.timeout_ms,
     })
+}
+
+fn wire_recovery(HostRecovery { snapshots, decisions }: &HostRecovery) -> v1::HostRecovery {
+    v1::HostRecovery {
+        snapshots: snapshots.iter().map(|id| id.as_bytes().to_vec().into()).collect(),
+        accept: decisions.accept.iter().map(ToString::to_string).collect(),
+        hold: decisions.hold.iter().cloned().collect(),
+    }
 }
 
 /// Converts a step that a preflight action checks, adding the size of its snapshot. Returns `None` for work that a

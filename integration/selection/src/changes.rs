@@ -9,7 +9,7 @@ agent/ common/engine/ common/process/: faults files jobs sources/contract stream
 agent/src/actions: recovery
 agent/src/discovery agent/src/protect: sources/protect mounts/discovery
 agent/src/restore common/engine/src/restore_job common/engine/src/test_restore: files monitoring/test_restores postgres/agent_restore postgres/test_restore recovery/plan_restores
-common/client/ common/job/ controller/ctl/: interfaces recovery
+common/client/ common/inventory/ common/job/ controller/ctl/: interfaces recovery
 common/core/ common/kind/ common/sources/ common/version/: interfaces sources/contract sources/example
 common/fs/ common/restore/ common/sources/files/: files sources/verdicts/files stores/offline_restore mounts
 common/net/ proto/: faults interfaces security released_data

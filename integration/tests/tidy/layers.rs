@@ -18,6 +18,7 @@ repo: core
 notify: core
 policy: core job
 job: core
+inventory: core policy repo
 postgres: core job
 process: core
 store: core job repo
@@ -34,9 +35,9 @@ restore: core fs job net policy process proto repo store
 engine: core fs job net policy process proto repo store restore
 DRIVER: core fs job kind net policy process proto repo store SPEC LIBRARY restore engine DRIVER
 drivers: restore engine DRIVER
-agent: core fs job kind net policy process proto repo version specs LIBRARY restore engine drivers DRIVER
+agent: core fs inventory job kind net policy process proto repo version specs LIBRARY restore engine drivers DRIVER
 client: core fs job kind net proto repo specs postgres restore drivers DRIVER
-holdfastctl: core fs job kind net policy proto recovery repo store version specs SPEC LIBRARY restore drivers DRIVER client
+holdfastctl: core fs inventory job kind net policy proto recovery repo store version specs SPEC LIBRARY restore drivers DRIVER client
 controller-catalog: core fs job kind net policy recovery repo store specs
 controller: core fs job kind net notify policy postgres proto recovery repo store version specs controller-catalog
 integration: core net proto repo store restore";
@@ -44,7 +45,7 @@ integration: core net proto repo store restore";
 /// External crates, each with the crates and roles that must not depend on it. This keeps the pure crates free of I/O
 /// and the lowest layer free of transports.
 const FORBIDDEN: &str = "\
-tokio: core job repo policy postgres recovery logs kind SPEC specs
+tokio: core inventory job repo policy postgres recovery logs kind SPEC specs
 tonic prost: core job repo policy postgres recovery logs kind SPEC specs store notify controller-catalog
 rustls: core repo policy postgres kind SPEC specs
 rustix: policy postgres logs kind SPEC specs

@@ -36,7 +36,8 @@ impl Preflight<'_> {
         }
         let Some(target) = target else {
             let selection = Selection::of(&snapshot, &consent).await?;
-            self.warnings = selection.check(self.context, &consent, &snapshot).await?;
+            // The later steps are checked as if this one had succeeded.
+            let checked = selection.check(self.context, &consent, &snapshot).await;
             for (path, entry) in selection.replaced {
                 let bytes = match entry.kind {
                     EntryKind::Dir { bytes, .. } => bytes,
@@ -48,6 +49,7 @@ impl Preflight<'_> {
                 }
             }
             self.recovery = Some(consent);
+            self.warnings = checked?;
             return Ok(());
         };
         let preparation = Preparation::of(&snapshot, &consent, Path::new(target)).await?;

@@ -95,7 +95,7 @@ pub(super) fn keep_copy(consent: &Consent, path: &Path) -> Result<()> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "both directories are synced")]
-fn move_away(consent: &Consent, path: &Path) -> Result<()> {
+pub(super) fn move_away(consent: &Consent, path: &Path) -> Result<()> {
     let to = destination(consent, path)?;
     let moved = match fs::rename(path, &to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => copy(path, &to).and_then(|()| {
@@ -137,7 +137,7 @@ fn destination(consent: &Consent, path: &Path) -> Result<PathBuf> {
     free.ok_or_else(|| fault::conflict(format!("{} has too many versions; remove some", plain.display())))
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let output = Command::new("cp").args(["-a", "--"]).args([from, to]).output()?;
     if !output.status.success() {
         return Err(io::Error::other(

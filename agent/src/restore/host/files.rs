@@ -3,11 +3,13 @@
 use super::{
     LISTED_MAX, aside, describe_moved,
     layout::{Layout, Treatment},
+    paths::is_host_path,
     services,
 };
 use crate::restore::{consent::Consent, history};
 use holdfast_core::{Accounts, Code, Fault, Result, fault};
 use holdfast_engine::{blocking::blocking, job_context::JobContext, restore::describe_problems, restore_job};
+use holdfast_inventory::Inventory;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_restore::{
@@ -41,6 +43,11 @@ impl Selection {
             } else if !root.starts_with("/etc") {
                 return Err(fault::invalid(format!(
                     "{} belongs to the new host or to another source; leave this source out with --omit",
+                    root.display()
+                )));
+            } else if root.symlink_metadata().is_err() && !is_firewall_file(consent, root) {
+                return Err(fault::invalid(format!(
+                    "{} is never restored, and the new host does not have it; create it, or leave this source out with --omit",
                     root.display()
                 )));
             }
@@ -90,15 +97,19 @@ impl Selection {
         self.replaced.iter().map(|(path, _)| path.clone()).collect()
     }
 
-    fn describe_kept(&self) -> Option<String> {
-        let list = list_first(&self.kept, LISTED_MAX);
+    /// The comparison of the inventories lists the host's own paths, if they differ.
+    fn describe_kept(&self, consent: &Consent) -> Option<String> {
+        let is_compared = |path: &&String| consent.progress.lost.is_some() && is_host_path(Path::new(path));
+        let others = Vec::from_iter(self.kept.iter().filter(|path| !is_compared(path)).cloned());
+        let list = list_first(&others, LISTED_MAX);
         (!list.is_empty()).then(|| {
             format!("not restored, because they belong to the new host or to another source: {list}")
         })
     }
 
     /// Fails if the owner of an application's directory has no account. Returns a warning about other such owners.
-    fn check_accounts(&self, snapshot: &Snapshot) -> Result<Option<String>> {
+    /// The accounts of `lost` count as present.
+    fn check_accounts(&self, snapshot: &Snapshot, lost: Option<&Inventory>) -> Result<Option<String>> {
         let (sealed, mut missing, mut is_required) = (&snapshot.root().sealed, Vec::new(), false);
         // `/etc` has leftovers of packages that the application does not need.
         let outside_etc = self
@@ -110,12 +121,17 @@ impl Selection {
             .map(|(_, entry)| entry)
             .chain(sealed.trees.iter().map(|tree| &tree.entry));
         let (uids, gids): (Vec<u32>, Vec<u32>) = tops.map(|entry| (entry.uid, entry.gid)).unzip();
-        for (kind, file, names, required) in [
-            ("user", Accounts::USERS, &sealed.users, uids),
-            ("group", Accounts::GROUPS, &sealed.groups, gids),
+        let new_users = Vec::from_iter(lost.iter().flat_map(|lost| lost.users.keys()));
+        let new_groups = Vec::from_iter(lost.iter().flat_map(|lost| lost.groups.keys()));
+        for (kind, file, names, required, created) in [
+            ("user", Accounts::USERS, &sealed.users, uids, new_users),
+            ("group", Accounts::GROUPS, &sealed.groups, gids, new_groups),
         ] {
             let accounts = Accounts::read(file).map_err(fault::io_at("read", Path::new(file)))?;
-            for (id, name) in names.iter().filter(|(_, name)| accounts.number(name).is_none()) {
+            let exists = |name: &[u8]| {
+                accounts.number(name).is_some() || created.iter().any(|new| new.as_bytes() == name)
+            };
+            for (id, name) in names.iter().filter(|(_, name)| !exists(name)) {
                 missing.push(format!("{kind} {}", String::from_utf8_lossy(name)));
                 is_required |= required.contains(id);
             }
@@ -137,7 +153,7 @@ impl Selection {
         consent: &Consent,
         snapshot: &Snapshot,
     ) -> Result<Vec<String>> {
-        let accounts = self.check_accounts(snapshot)?;
+        let accounts = self.check_accounts(snapshot, consent.progress.lost.as_deref())?;
         let (owned, paths) = (consent.clone(), self.paths());
         let size = blocking(move || aside::check(&owned, &Layout::read(&owned)?, &paths)).await?;
         let report = self
@@ -146,10 +162,14 @@ impl Selection {
         if report.problems.count > 0 {
             return Err(fault::conflict(describe_problems(&report)));
         }
-        Ok([accounts, describe_moved(consent, size), self.describe_kept()]
-            .into_iter()
-            .flatten()
-            .collect())
+        Ok([
+            accounts,
+            describe_moved(consent, size),
+            self.describe_kept(consent),
+        ]
+        .into_iter()
+        .flatten()
+        .collect())
     }
 
     /// Restores the owners and modes of the merged directories, which a restore of selected paths leaves unchanged.
@@ -204,6 +224,15 @@ impl Selection {
     }
 }
 
+/// Whether the recovery creates a path for the lost host's firewall.
+fn is_firewall_file(consent: &Consent, path: &Path) -> bool {
+    let mut files = consent
+        .firewall_to_restore()
+        .into_iter()
+        .flat_map(|lost| &lost.firewall.files);
+    files.any(|file| file.path.starts_with(path))
+}
+
 pub(super) async fn run(
     context: &JobContext,
     mut consent: Consent,
@@ -211,7 +240,10 @@ pub(super) async fn run(
     spec: &RestoreSpec,
 ) -> Result<JobResult> {
     let selection = Selection::of(snapshot, &consent).await?;
-    let mut notes = vec![selection.check_accounts(snapshot)?, selection.describe_kept()];
+    let mut notes = vec![
+        selection.check_accounts(snapshot, None)?,
+        selection.describe_kept(&consent),
+    ];
     let paths = selection.paths();
     let is_nested = |path: &Path| {
         consent

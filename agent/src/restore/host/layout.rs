@@ -1,37 +1,25 @@
 //! Decides which paths of a lost host replace those of the new one.
 
+use super::{
+    gates,
+    inventory::files,
+    paths::{is_related, is_remote, mounts},
+};
 use crate::restore::consent::Consent;
-use holdfast_core::{Result, fault};
+use holdfast_core::Result;
 use holdfast_engine::{config::drop_in, running::RunningAgent};
 use holdfast_fs::MountInfo;
+use holdfast_inventory::roles::{HOST_PATHS, unmanaged_units};
 use std::path::{Path, PathBuf};
 
-/// The paths that belong to the new host: its accounts and logins, identity, network, storage, operating system and
-/// agent. `*` matches any part of a name.
-const KEPT: &str = "\
-    /etc/passwd* /etc/group* /etc/shadow* /etc/gshadow* /etc/subuid* /etc/subgid* /etc/pam.d /etc/nsswitch.conf \
-    /etc/sudoers* /etc/ssh /etc/krb5.keytab /root/.ssh/authorized_keys /home/*/.ssh/authorized_keys \
-    /etc/hostname /etc/hosts* /etc/machine-id /etc/cloud \
-    /etc/resolv* /etc/network /etc/netplan /etc/NetworkManager /etc/dhcp /etc/sysconfig/network* /etc/iptables \
-    /etc/sysconfig/iptables /etc/nftables* /etc/ufw /etc/firewalld /etc/udev /etc/systemd/network* \
-    /etc/systemd/resolved* \
-    /etc/fstab /etc/mtab /etc/crypttab /etc/lvm /etc/mdadm* /etc/iscsi /etc/nvme /etc/zfs /etc/default/grub* /etc/grub* \
-    /etc/kernel /etc/initramfs-tools /etc/dracut* /etc/modules* /etc/modprobe.d \
-    /etc/*-release /etc/debian_version /etc/ld.so* /etc/alternatives /etc/selinux /etc/apt /etc/yum.repos.d \
-    /etc/holdfast /usr/local/bin/holdfast* /root/.config/holdfast /proc /sys";
 /// The directories of the operating system. Only a source's own directory below one of them is restored.
 const SYSTEM: &str = "/bin /boot /lib /lib64 /sbin /usr/bin /usr/lib /usr/lib64 /usr/sbin /var/log/journal /var/lib/dpkg \
     /var/lib/rpm /var/lib/systemd";
-/// The systemd units of the new host that are neither replaced, enabled nor stopped.
-const KEPT_UNITS: &str = "holdfast* *.mount *.automount *.swap systemd-* dbus* networking* NetworkManager* ifup* dhc* wpa_* openvpn* wg-* tailscale* \
-    nftables* firewalld* ufw* ssh* cloud-* getty* serial-getty* user@*";
 /// The directories that several programs share. The entries that the lost host lacked stay in them.
 const SHARED: &str =
     "/etc/*.d /etc/cron* /etc/ssl/* /etc/pki/* /home/* /opt /srv /usr/local/* /var/spool /var/cache";
-/// The beginnings of the types of file system that other hosts may use too.
-const NETWORK_TYPES: [&str; 9] = [
-    "nfs", "cifs", "smb", "ceph", "fuse.", "9p", "virtiofs", "gfs", "ocfs",
-];
+/// Maximum number of links that are followed from one path.
+const LINKS_MAX: usize = 8;
 
 /// What happens to a path of the lost host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,9 +43,10 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub fn read(consent: &Consent) -> Result<Self> {
-        let table = Path::new("/proc/self/mountinfo");
-        let mounts = std::fs::read(table).map_err(fault::io_at("read", table))?;
-        let mut layout = Self::new(consent, holdfast_fs::parse_mounts(&mounts));
+        let mut layout = Self::new(consent, mounts()?.into_iter());
+        layout
+            .kept
+            .extend(files::host_paths().flat_map(|path| link_targets(&path)));
         layout.kept.extend(std::env::current_exe());
         if let Some(agent) = RunningAgent::find(&consent.state_dir) {
             layout.kept.extend([drop_in::dir(&agent.config), agent.config]);
@@ -66,11 +55,8 @@ impl Layout {
     }
 
     fn new(consent: &Consent, mounts: impl Iterator<Item = MountInfo>) -> Self {
-        let mounts = Vec::from_iter(mounts.map(|mount| {
-            let is_remote = NETWORK_TYPES.iter().any(|start| mount.fs_type.starts_with(start));
-            (mount.point, is_remote)
-        }));
-        let mut kept = Vec::from_iter(KEPT.split(' ').map(PathBuf::from));
+        let mounts = Vec::from_iter(mounts.map(|mount| (mount.point.clone(), is_remote(&mount))));
+        let mut kept = Vec::from_iter(HOST_PATHS.split(' ').chain([gates::PATTERN]).map(PathBuf::from));
         let has_own_dir = |dir: &PathBuf| {
             consent.paths().any(|path| path.starts_with(dir))
                 && !consent.paths().any(|path| dir.starts_with(path))
@@ -86,7 +72,7 @@ impl Layout {
             "/etc/systemd/system/*.wants",
             "/etc/systemd/system/*.requires",
         ] {
-            kept.extend(KEPT_UNITS.split(' ').map(|unit| Path::new(dir).join(unit)));
+            kept.extend(unmanaged_units().map(|unit| Path::new(dir).join(unit)));
         }
         kept.extend([consent.state_dir.clone(), consent.aside_root()]);
         kept.extend_from_slice(&consent.scope.data);
@@ -107,10 +93,7 @@ impl Layout {
     }
 
     pub fn treatment(&self, path: &Path) -> Treatment {
-        let is_related = |pattern: &&PathBuf| {
-            (pattern.iter().zip(path))
-                .all(|(pattern, name)| matches(pattern.as_encoded_bytes(), name.as_encoded_bytes()))
-        };
+        let is_related = |pattern: &&PathBuf| is_related(pattern, path);
         let is_below = |pattern: &PathBuf| pattern.iter().count() > path.iter().count();
         if !self.kept.iter().filter(is_related).all(is_below) {
             Treatment::Keep
@@ -142,20 +125,19 @@ impl Layout {
     }
 }
 
-pub(crate) fn is_kept_unit(unit: &str) -> bool {
-    KEPT_UNITS
-        .split(' ')
-        .any(|pattern| matches(pattern.as_bytes(), unit.as_bytes()))
-}
-
-/// Matches a name against a pattern with at most one `*`.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    match pattern.iter().position(|byte| *byte == b'*') {
-        Some(at) => name
-            .strip_prefix(&pattern[..at])
-            .is_some_and(|rest| rest.ends_with(&pattern[at + 1..])),
-        None => pattern == name,
-    }
+/// The paths in `/etc` through which the links at or below a path lead.
+fn link_targets(path: &Path) -> Vec<PathBuf> {
+    let follow = |link: &PathBuf| {
+        let target = link.parent()?.join(link.read_link().ok()?);
+        Some(target.parent()?.canonicalize().ok()?.join(target.file_name()?))
+    };
+    let links = files::walk(path)
+        .into_iter()
+        .filter(|(_, metadata)| metadata.is_symlink());
+    let targets = links.flat_map(|(link, _)| std::iter::successors(follow(&link), follow).take(LINKS_MAX));
+    targets
+        .filter(|target| target.starts_with("/etc") && target.iter().count() > 2)
+        .collect()
 }
 
 #[cfg(test)]

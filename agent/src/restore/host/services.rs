@@ -1,15 +1,23 @@
-//! Finds and controls the services that use the paths of a recovery.
+//! Finds and stops the services that must not run while a host is recovered.
 
-use super::layout::{Layout, Treatment, is_kept_unit};
+use super::{
+    gates,
+    inventory::{network, units},
+    layout::{Layout, Treatment},
+    tools::{has_systemd, processes, systemctl, unit_of},
+};
 use crate::restore::consent::Consent;
 use holdfast_core::{Result, fault};
 use holdfast_engine::setup::server::ServerSetup;
+use holdfast_inventory::roles::Role;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
+
+/// The port of a local name server, through which the agent may find the controllers.
+const DNS_PORT: u16 = 53;
 
 /// A process that uses one of the paths.
 struct User {
@@ -20,18 +28,6 @@ struct User {
     working_dir: PathBuf,
     /// A regular file that it has open there.
     open_file: Option<PathBuf>,
-}
-
-/// The system service of the process with this directory in `/proc`.
-fn unit_of(process: &Path) -> Option<String> {
-    let groups = fs::read_to_string(process.join("cgroup")).ok()?;
-    let (_, group) = groups
-        .lines()
-        .find_map(|line| line.split_once(":/system.slice/"))?;
-    group
-        .split('/')
-        .find(|name| name.ends_with(".service"))
-        .map(String::from)
 }
 
 fn examine(pid: u32, is_affected: impl Fn(&Path) -> bool) -> Option<User> {
@@ -49,7 +45,7 @@ fn examine(pid: u32, is_affected: impl Fn(&Path) -> bool) -> Option<User> {
         .any(|word| is_affected(Path::new(word)));
     (open_file.is_some() || is_named || is_affected(&working_dir)).then(|| User {
         pid,
-        unit: unit_of(&process),
+        unit: unit_of(pid),
         is_daemon: fs::read_to_string(process.join("status"))
             .is_ok_and(|status| status.contains("\nPPid:\t1\n")),
         working_dir,
@@ -57,7 +53,7 @@ fn examine(pid: u32, is_affected: impl Fn(&Path) -> bool) -> Option<User> {
     })
 }
 
-/// The services to stop, each with its working directory. Fails if another process has one of the files open.
+/// The units to stop, each with its working directory if it uses the paths of the recovery. Fails if another process has one of the files open.
 pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
     let (layout, scope) = (Layout::read(consent)?, &consent.scope);
     let is_affected = |path: &Path| {
@@ -65,19 +61,20 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
             || (scope.files.iter().any(|root| path.starts_with(root))
                 && layout.treatment(path) != Treatment::Keep)
     };
-    let entries = fs::read_dir("/proc").map_err(fault::io_at("list", Path::new("/proc")))?;
-    let pids = entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let users = Vec::from_iter(pids.filter_map(|pid| examine(pid, is_affected)));
+    let users = Vec::from_iter(processes()?.filter_map(|pid| examine(pid, is_affected)));
 
-    let own_unit = unit_of(Path::new("/proc/self"));
+    let own_unit = unit_of("self");
     let daemons = users
         .iter()
         .filter(|user| user.is_daemon && user.unit != own_unit && has_systemd());
     let mut units =
         BTreeMap::from_iter(daemons.filter_map(|user| Some((user.unit.clone()?, user.working_dir.clone()))));
-    units.retain(|unit, _| !is_kept_unit(unit));
+    if has_systemd() {
+        for unit in exposed_units()? {
+            units.entry(unit).or_default();
+        }
+    }
+    units.retain(|unit, _| Role::of(unit).is_managed());
     for unit in scope
         .services
         .iter()
@@ -103,7 +100,36 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
     Ok(units)
 }
 
-/// Stops the services that use the paths of the recovery, and records them. If the host has restarted and run them on
+/// The running units that could act on a half-restored host, or serve it: the schedulers, and those with a port.
+fn exposed_units() -> Result<Vec<String>> {
+    let (present, properties) = units::read()?;
+    let mut listeners = network::listeners(&network::listening_sockets()?, &properties);
+    let name_server = listeners.remove(&DNS_PORT).and_then(|listener| listener.unit);
+    let listening = listeners.into_values().filter_map(|listener| listener.unit);
+    let schedulers = present
+        .active
+        .into_keys()
+        .filter(|unit| Role::of(unit) == Role::Scheduler);
+    Ok(schedulers
+        .chain(listening)
+        .filter(|unit| Some(unit) != name_server.as_ref())
+        .collect())
+}
+
+/// Keeps the stopped units and those of the lost host from starting.
+pub(crate) fn block(consent: &Consent) -> Result<()> {
+    if !has_systemd() {
+        return Ok(());
+    }
+    let running = units::read()?.0.active;
+    let lost = consent.lost_services().into_iter();
+    let lost = lost.flat_map(|lost| lost.units.active.keys().chain(&lost.units.enabled));
+    let mut blocked = BTreeSet::from_iter(lost.chain(consent.progress.stopped.keys()));
+    blocked.retain(|unit| Role::of(unit).is_managed() && !running.contains_key(*unit));
+    gates::close(consent, blocked)
+}
+
+/// Stops the services that [`find`] returns, and records them. If the host has restarted and run them on
 /// the `unfinished` paths, those count as not cleared.
 pub(crate) fn stop(consent: &mut Consent, unfinished: &[PathBuf]) -> Result<()> {
     let units = find(consent)?;
@@ -111,7 +137,8 @@ pub(crate) fn stop(consent: &mut Consent, unfinished: &[PathBuf]) -> Result<()> 
         return Ok(());
     }
     let before = running()?;
-    if units.keys().any(|unit| before.contains(unit)) {
+    let uses_paths = |(unit, dir): (&String, &PathBuf)| before.contains(unit) && !dir.as_os_str().is_empty();
+    if units.iter().any(uses_paths) {
         consent.progress.cleared.retain(|path| !unfinished.contains(path));
     }
     for (unit, dir) in &units {
@@ -145,7 +172,7 @@ pub(crate) fn stop(consent: &mut Consent, unfinished: &[PathBuf]) -> Result<()> 
         ])?;
         for dependent in dependents
             .split_whitespace()
-            .filter(|name| before.contains(*name) && !is_kept_unit(name))
+            .filter(|name| before.contains(*name) && Role::of(name).is_managed())
         {
             consent.progress.stopped.entry(dependent.into()).or_default();
         }
@@ -178,8 +205,11 @@ pub(crate) fn unit_for(consent: &Consent, server: &dyn ServerSetup, dir: &Path) 
         .stopped
         .iter()
         .filter(|(_, working_dir)| *working_dir == dir);
-    stopped
-        .map(|(unit, _)| unit.clone())
+    let recorded = consent
+        .lost_services()
+        .and_then(|lost| lost.server_in(dir)?.unit.clone());
+    (recorded.into_iter())
+        .chain(stopped.map(|(unit, _)| unit.clone()))
         .chain(server.units(dir))
         .find(|unit| exists(unit))
 }
@@ -196,27 +226,17 @@ pub(crate) fn full_name(name: &str) -> String {
     }
 }
 
-pub(crate) fn has_systemd() -> bool {
-    sd_notify::booted().unwrap_or(false)
-}
-
 pub(crate) fn exists(unit: &str) -> bool {
     has_systemd()
         && systemctl(&["show", "--value", "--property=LoadState", "--", unit])
             .is_ok_and(|state| state == "loaded")
 }
 
-/// Runs `systemctl`, and returns its output.
-pub(crate) fn systemctl(arguments: &[&str]) -> Result<String> {
-    let output = Command::new("systemctl").args(arguments).output();
-    let output = output.map_err(fault::io_at("run", Path::new("systemctl")))?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().replace('\n', " ");
-    if output.status.success() {
-        return Ok(text(&output.stdout));
+pub(crate) fn list<'u>(units: impl IntoIterator<Item = &'u String>) -> String {
+    let list = Vec::from_iter(units.into_iter().map(String::as_str)).join(", ");
+    if list.is_empty() {
+        "no service".into()
+    } else {
+        list
     }
-    Err(fault::conflict(format!(
-        "`systemctl {}` failed: {}",
-        arguments.join(" "),
-        text(&output.stderr)
-    )))
 }

@@ -25,6 +25,9 @@ pub(crate) struct JobRequest {
     /// The restore to run. If absent, the service removes the leftovers of earlier test restores.
     #[prost(message, optional, tag = "2")]
     pub offer: Option<JobOffer>,
+    /// Instead, the service saves the host's inventory.
+    #[prost(bool, tag = "3")]
+    pub saves_inventory: bool,
 }
 
 /// Sends one message, preceded by its length as a big-endian `u32`.
@@ -84,6 +87,7 @@ mod tests {
     async fn truncated_message_is_treated_as_end_of_stream() {
         let request = Request {
             job: Some(JobRequest {
+                saves_inventory: false,
                 agent: "web1".into(),
                 offer: Some(JobOffer {
                     attempt: 3,

@@ -14,6 +14,8 @@ use holdfast_engine::{
 use holdfast_net::durable;
 use std::path::PathBuf;
 
+const DIR_PREFIX: &str = "undo@";
+const FILE: &str = "permission.json";
 const FILE_MAX: usize = 64 << 10;
 /// What the permission means.
 pub(crate) const CONSEQUENCE: &str = "Operators and the controllers can then revert any backed-up change in this \
@@ -95,11 +97,11 @@ pub(crate) fn source_of(record: &Record) -> Option<SourceRef> {
 pub(crate) fn dir(config: &Config, source: &SourceRef) -> PathBuf {
     config
         .state_dir
-        .join(format!("undo@{}@{}", source.agent, source.source))
+        .join(format!("{DIR_PREFIX}{}@{}", source.agent, source.source))
 }
 
 fn file(config: &Config, source: &SourceRef) -> PathBuf {
-    dir(config, source).join("permission.json")
+    dir(config, source).join(FILE)
 }
 
 pub(crate) fn read(config: &Config, source: &SourceRef) -> Result<UndoLogin> {
@@ -111,6 +113,18 @@ pub(crate) fn read(config: &Config, source: &SourceRef) -> Result<UndoLogin> {
     }
     serde_json::from_slice(&durable::read(&path, FILE_MAX)?)
         .map_err(|error| fault::invalid(format!("{}: {error}", path.display())))
+}
+
+/// The content of each permission of this host.
+pub(crate) fn all(config: &Config) -> Result<Vec<String>> {
+    let entries = std::fs::read_dir(&config.state_dir).map_err(fault::io_at("list", &config.state_dir))?;
+    let dirs = entries
+        .flatten()
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(DIR_PREFIX));
+    let files = dirs.map(|dir| dir.path().join(FILE)).filter(|file| file.exists());
+    files
+        .map(|file| Ok(durable::read_text(&file, FILE_MAX)?.to_string()))
+        .collect()
 }
 
 /// Saves the first of the logins that works, and returns the message for the user.

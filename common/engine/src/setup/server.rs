@@ -38,6 +38,11 @@ pub trait ServerSetup: Sync {
     /// The systemd units that may serve a data directory, the most likely first. They need not exist.
     fn units(&self, dir: &Path) -> Vec<String>;
 
+    /// The entry of a data directory that may be a link to another disk, although a restore creates a directory.
+    fn separate_dir(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Stops the server that a restore has started in a data directory, if it is running.
     fn stop(&self, _dir: &Path) -> Result<()> {
         Ok(())

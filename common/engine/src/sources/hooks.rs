@@ -233,6 +233,17 @@ pub fn refuse_snapshots(config: &Config, state: &State, source: &SourceRef, prep
     )))
 }
 
+/// Whether a pre-hook may have paused an application, because its post-hook has not run yet.
+pub fn is_any_pending(state: &State) -> bool {
+    let entries = std::fs::read_dir(state.dir().join(STATE_SUBDIR));
+    let mut names = entries
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.file_name());
+    names.any(|name| name.to_string_lossy().ends_with(MARKER_SUFFIX))
+}
+
 /// Runs the post-hooks of the backups that were running when the agent was last killed. Failures are logged.
 pub async fn run_pending(config: &Config, state: &State) {
     let Ok(entries) = std::fs::read_dir(state.dir().join(STATE_SUBDIR)) else {

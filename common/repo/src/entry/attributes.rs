@@ -38,6 +38,8 @@ const TAG_SOURCE_KIND: u64 = 14;
 const TAG_HOOKS: u64 = 16;
 /// Marks a backup that has recorded gaps in the catalog. It has no value.
 const TAG_GAPS: u64 = 18;
+/// The inventory of the host. Only on the first tree of a root object.
+const TAG_INVENTORY: u64 = 20;
 
 /// Identifies a file that has several hard links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -247,6 +249,11 @@ impl Attributes {
             );
             pairs.extend(tree.has_hooks.then(|| (TAG_HOOKS, Vec::new().into())));
             pairs.extend(tree.has_gaps.then(|| (TAG_GAPS, Vec::new().into())));
+            pairs.extend(
+                tree.inventory
+                    .as_deref()
+                    .map(|value| (TAG_INVENTORY, value.into())),
+            );
         }
         pairs
     }
@@ -320,6 +327,10 @@ impl Attributes {
                 }
                 TAG_HOOKS if is_tree_root => attributes.of_tree.get_or_insert_default().has_hooks = true,
                 TAG_GAPS if is_tree_root => attributes.of_tree.get_or_insert_default().has_gaps = true,
+                TAG_INVENTORY if is_tree_root => {
+                    attributes.of_tree.get_or_insert_default().inventory = Some(bytes.into());
+                    continue;
+                }
                 unknown if unknown & 1 == 1 => {
                     return Err(RepoError::TooNew {
                         what: "a directory entry",

@@ -55,6 +55,8 @@ pub struct TreeAttributes {
     pub has_hooks: bool,
     /// Whether the backup has gaps besides unreadable data. Set only on the first tree of a root object.
     pub has_gaps: bool,
+    /// The encoded inventory of the host. Set only on the first tree of a root object.
+    pub inventory: Option<Vec<u8>>,
 }
 
 impl TreeAttributes {
@@ -243,7 +245,7 @@ mod tests {
             users in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
             groups in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
         ) {
-            let of_tree = TreeAttributes { above, users, groups, source_kind: None, has_hooks: true, has_gaps: true };
+            let of_tree = TreeAttributes { above, users, groups, source_kind: None, has_hooks: true, has_gaps: true, inventory: Some(vec![1, 2]) };
             let sealed = RootSealed { trees: vec![tree("/srv/a", of_tree)], ..RootSealed::default() };
             prop_assert_eq!(round_trip(&sealed).unwrap(), sealed);
         }

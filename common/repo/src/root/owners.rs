@@ -1,4 +1,4 @@
-//! The owner names and the source kind that a root object records in the attributes of its trees.
+//! The owner names, the source kind and the inventory that a root object records in the attributes of its trees.
 
 use crate::{
     entry::tree_attributes::{OWNERS_MAX, Owners, TreeAttributes},
@@ -12,6 +12,12 @@ impl RootSealed {
     pub fn source_kind(&self) -> Option<&Name> {
         let attributes = self.trees.first()?.entry.attributes.as_ref()?;
         attributes.of_tree.as_ref()?.source_kind.as_ref()
+    }
+
+    /// The encoded inventory of the host, if the backup has recorded one.
+    pub fn inventory(&self) -> Option<&[u8]> {
+        let attributes = self.trees.first()?.entry.attributes.as_ref()?;
+        attributes.of_tree.as_ref()?.inventory.as_deref()
     }
 
     /// Stores as many owner names as fit, using the first tree for overflow. Returns the number of names left out.

@@ -2,6 +2,7 @@
 
 use super::{JobOutcome, JobWork};
 use holdfast_core::{Code, Name, SnapshotId, SourceRef, UnixMillis};
+use holdfast_policy::host_recovery::Decisions;
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 
@@ -26,6 +27,9 @@ pub enum Action {
     Command {
         /// The section `[action.NAME]`.
         name: Name,
+        /// Set for the command that begins the recovery of a host.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        recovery: Option<HostRecovery>,
     },
     /// Repeats a check until it passes or the timeout expires.
     Check {
@@ -54,6 +58,14 @@ pub enum Action {
         /// The steps that would run on the job's agent, in order.
         steps: Vec<Requirement>,
     },
+}
+
+/// What an agent needs to prepare its host for the recovery of a lost one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRecovery {
+    /// The snapshots that the later steps restore. The newest inventory among them describes the lost host.
+    pub snapshots: Vec<SnapshotId>,
+    pub decisions: Decisions,
 }
 
 /// The job that one step of a plan would run.
@@ -94,7 +106,7 @@ impl Action {
 impl std::fmt::Display for Action {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Command { name } => write!(f, "command {name}"),
+            Self::Command { name, .. } => write!(f, "command {name}"),
             Self::Check { name } => write!(f, "check {name}"),
             Self::BuildStandby { name, .. } => write!(f, "build standby {name}"),
             Self::Promote { name, force: false } => write!(f, "promote {name}"),

@@ -1,19 +1,24 @@
 //! The command line of `host`.
 
 use super::OutputArgs;
-use clap::{Args, Subcommand};
+use clap::{
+    Args, Subcommand,
+    builder::{PossibleValuesParser, TypedValueParser},
+};
 use holdfast_core::Name;
+use holdfast_policy::host_recovery::Aspect;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Restore the sources of a lost host to their original places on a new host, and protect them again.
+    /// Recreate a lost host on a new one, with its data, accounts, firewall and services, and protect it again.
     ///
     /// Shows what is lost, prints the command that joins the new host, checks that host, and asks. Repeat the command
-    /// to resume it. `-o yaml` only prints the recovery plan. Exits with 3 if a source or a service is left to you.
+    /// to resume it. `-o yaml` only prints the recovery plan. Exits with 3 if a source is left to you, or if the new
+    /// host differs from the lost one.
     #[command(after_help = "Examples:
   holdfastctl host recover db1 --dry-run
   holdfastctl host recover db1
-  holdfastctl host recover db1 --to db2 --service shop")]
+  holdfastctl host recover db1 --to db2 --accept packages")]
     Recover(RecoverHostArgs),
 }
 
@@ -36,7 +41,10 @@ pub(crate) struct RecoverHostArgs {
     /// Do not recover this source. May be repeated.
     #[arg(long, value_name = "SOURCE")]
     pub(crate) omit: Vec<String>,
-    /// Also enable and start this systemd unit. It becomes part of the join command. May be repeated.
+    /// Continue although the new host differs in this aspect, or the backups do not record it. May be repeated.
+    #[arg(long, value_name = "ASPECT", value_delimiter = ',', value_parser = aspects())]
+    pub(crate) accept: Vec<Aspect>,
+    /// Enable and start this systemd unit in any case. It becomes part of the join command. May be repeated.
     #[arg(long = "service", value_name = "UNIT")]
     pub(crate) services: Vec<String>,
     /// Show what would be restored and lost, and check the new host if it has joined. Changes no host.
@@ -47,4 +55,9 @@ pub(crate) struct RecoverHostArgs {
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
+}
+
+fn aspects() -> impl TypedValueParser<Value = Aspect> {
+    PossibleValuesParser::new(Aspect::ALL.map(Aspect::name))
+        .try_map(|name| Aspect::named(&name).ok_or("unknown aspect"))
 }

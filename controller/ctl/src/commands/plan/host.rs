@@ -1,6 +1,7 @@
 //! `host recover`: derives a recovery plan from the sources of a lost host, and runs it on a new one.
 
 mod new_host;
+mod outcome;
 pub(crate) mod survey;
 
 use super::{control, follow::follow, put, start, start_request, summary};
@@ -13,15 +14,17 @@ use crate::{
     recovery::{self, RunReport},
 };
 use holdfast_core::{
-    ErrorKind, Fault, Result, escape,
+    ErrorKind, Fault, Result, count_of, escape,
     fault::{conflict, denied, findings, invalid},
     message,
 };
+use holdfast_inventory::compare::Severity;
 use holdfast_job::stored;
-use holdfast_policy::host_recovery::{PROTECT, START_DATABASES, START_SERVICES, STOP};
+use holdfast_policy::host_recovery::{Decisions, PROTECT, START_DATABASES, START_SERVICES, STOP};
 use holdfast_proto::v1;
 use holdfast_recovery::{RecoveryPlan, RunKind, RunState, StepState};
 use new_host::Hosts;
+use outcome::Outcome;
 use serde_json::{Value, json};
 use survey::Survey;
 
@@ -70,10 +73,12 @@ pub(crate) async fn run(cluster: &Cluster, args: &RecoverHostArgs) -> Result<()>
                 "Dry run: no new host has joined, so its programs, accounts and space were not checked."
             );
         }
-        return require_complete(&survey);
+        require_complete(&survey)?;
+        return require_backed_up(&survey);
     }
     hosts.require_old_stopped()?;
     message!("{preview}");
+    require_decided(&survey)?;
     if !hosts.is_new_connected() {
         hosts = new_host::join(cluster, &survey, &hosts, &args.services).await?;
     }
@@ -84,14 +89,15 @@ pub(crate) async fn run(cluster: &Cluster, args: &RecoverHostArgs) -> Result<()>
     );
     confirm(args, &question).await?;
     let id = start(cluster, request(&plan, RunKind::Real, at)).await?;
-    finish(cluster, args, &id).await?;
-    require_complete(&survey)
+    finish(cluster, args, &survey, &survey.decisions, &id).await
 }
 
 fn derive(survey: &Survey, args: &RecoverHostArgs, name: &str, description: &str) -> Result<RecoveryPlan> {
     // The data is protected even if the application does not start.
     let command = |name: &str, timeout: &str| json!({"name": name, "command": {"agent": survey.to, "name": name}, "timeout": timeout, "optional": name == START_SERVICES});
-    let mut steps = vec![command(STOP, "1h")];
+    let mut first = command(STOP, "1h");
+    first["command"]["decisions"] = json!(survey.decisions);
+    let mut steps = vec![first];
     steps.extend(
         survey
             .sources
@@ -211,7 +217,10 @@ async fn resume(
             .iter()
             .any(|source| source.rsplit('/').next() == Some(step))
     };
-    let differs = (args.at.is_some() && output::time(at) != report.at)
+    let decisions = &document["steps"][0]["command"]["decisions"];
+    let decisions: Decisions = serde_json::from_value(decisions.clone()).unwrap_or_default();
+    let differs = args.accept.iter().any(|aspect| !decisions.accepts(*aspect))
+        || (args.at.is_some() && output::time(at) != report.at)
         || (args.consistent && document["consistent"] != true)
         || (args.accept_suspect && document["steps"][1]["restore"]["if_suspect"].is_null())
         || report
@@ -267,25 +276,44 @@ async fn resume(
         };
         control(cluster, request).await?;
     }
-    finish(cluster, args, &id).await?;
     survey.not_recovered.retain(|left| {
         report
             .steps
             .iter()
             .all(|step| step.name != left.source.source.as_str())
     });
-    require_complete(&survey)
+    finish(cluster, args, &survey, &decisions, &id).await
 }
 
-async fn finish(cluster: &Cluster, args: &RecoverHostArgs, id: &str) -> Result<()> {
+async fn finish(
+    cluster: &Cluster,
+    args: &RecoverHostArgs,
+    survey: &Survey,
+    decisions: &Decisions,
+    id: &str,
+) -> Result<()> {
     let report = follow(cluster, id).await?;
-    output::report_as(&report, args.output.output, || {
-        report
-            .findings
-            .iter()
-            .map(|finding| escape(&summary::finding_line(finding)) + "\n")
-            .collect()
-    })?;
+    let differences = match report.state {
+        RunState::Succeeded => outcome::differences(cluster, survey, decisions, &report).await?,
+        _ => Vec::new(),
+    };
+    let problems = differences
+        .iter()
+        .filter(|found| found.severity == Severity::Problem)
+        .count();
+    let warnings = report
+        .findings
+        .iter()
+        .map(|finding| escape(&summary::finding_line(finding)));
+    let text = warnings
+        .chain(differences.iter().map(outcome::line))
+        .map(|line| line + "\n")
+        .collect();
+    let outcome = Outcome {
+        run: &report,
+        differences,
+    };
+    output::report_as(&outcome, args.output.output, || text)?;
     if report.state == RunState::Stopped {
         return summary::outcome(&report)
             .map_err(|fault| fault.with_hint("correct the cause, and repeat this command to resume"));
@@ -301,22 +329,55 @@ async fn finish(cluster: &Cluster, args: &RecoverHostArgs, id: &str) -> Result<(
             "Warning: {source} was omitted, and is not backed up here; protect it again, or run: holdfastctl backup pause {source}"
         );
     }
-    if let Some(step) = report
-        .steps
-        .iter()
-        .find(|step| step.state != StepState::Succeeded)
-    {
+    require_complete(survey)?;
+    if problems > 0 {
         let text = format!(
-            "the recovery has ended, but step {} did not succeed: {}",
-            step.name, step.message
+            "the data is restored and protected, but {} is not yet like the lost host: {}",
+            survey.to,
+            count_of(problems, "difference")
         );
-        return Err(Fault::new(ErrorKind::Partial, text).with_hint("complete that step on the host"));
+        return Err(Fault::new(ErrorKind::Partial, text).with_hint("follow the advice above"));
     }
     message!(
-        "The restored data is protected on {}. Check the application, and direct its clients to that host.",
-        args.to.as_ref().unwrap_or(&args.host)
+        "{} is recovered and protected. Direct the application's clients to it.",
+        survey.to
     );
     Ok(())
+}
+
+/// The new host would refuse too, but only after it has joined.
+fn require_decided(survey: &Survey) -> Result<()> {
+    let aspects = Vec::from_iter(survey.undecided.iter().map(|found| found.aspect.name()));
+    if aspects.is_empty() {
+        return Ok(());
+    }
+    Err(
+        conflict("the backups do not record enough about the lost host; nothing was restored").with_hint(
+            format!(
+                "do on the new host what is listed as UNKNOWN, and add: --accept {}",
+                aspects.join(",")
+            ),
+        ),
+    )
+}
+
+/// Fails if a recovery could not start the host from its backups alone.
+fn require_backed_up(survey: &Survey) -> Result<()> {
+    let (text, hint) = if !survey.lacks.is_empty() {
+        let units = Vec::from_iter(survey.lacks.iter().map(|lack| lack.unit.as_str()));
+        (
+            format!("the backups lack paths that are needed by {}", units.join(", ")),
+            "protect those paths or, if you provide them in another way, add --accept services",
+        )
+    } else if !survey.undecided.is_empty() {
+        (
+            "the backups do not record enough about the host".into(),
+            "take a new backup of each source; the host needs systemd and a current agent",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Fault::new(ErrorKind::Partial, text).with_hint(hint))
 }
 
 fn require_complete(survey: &Survey) -> Result<()> {

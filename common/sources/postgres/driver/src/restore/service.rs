@@ -129,6 +129,10 @@ impl ServerSetup for PackagedService {
         )
     }
 
+    fn separate_dir(&self) -> Option<&'static str> {
+        Some("pg_wal")
+    }
+
     fn stop(&self, dir: &Path) -> Result<()> {
         let Some(server) = crate::detect::postgres()
             .found

@@ -110,8 +110,9 @@ pub(super) async fn join(
     };
     let (token, notes) = token::with_notes(cluster, &args).await?;
     message!(
-        "\nOn the new host, install holdfast-agent and the application's packages. Then run this command there as root.\n\
-         It allows the recovery to replace the listed paths, and contains a secret token that is valid for an hour.\n\n\
+        "\nOn the new host, install the application's packages and holdfast-agent. Then run this command there as root. It allows the\n\
+         recovery to replace the listed paths, and to recreate the lost host's accounts, firewall, services and hooks.\n\
+         It contains a secret token that is valid for an hour.\n\n\
          holdfast-agent join --token-file - --install-unit --recover {host}{} <<END\n{}\nEND\n\n\
          {notes}Waiting for {to} to join. You can interrupt this command, and repeat it afterwards.",
         consent_options(survey, services, " \\\n    "),

@@ -9,11 +9,16 @@ use holdfast_client::data::Opener;
 use holdfast_core::{
     ErrorKind, Name, Result, SnapshotId, SourceRef, UnixMillis, escape, exact_time,
     fault::{conflict, invalid, not_found, unsupported},
-    format_size,
+    format_size, shell,
+};
+use holdfast_inventory::{
+    Inventory,
+    compare::{self, Difference},
 };
 use holdfast_policy::{
     IfSuspect, RestoreStep,
     consistency::{Mismatch, Restored, Role, rounded_up},
+    host_recovery::{Aspect, Decisions},
 };
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
@@ -54,6 +59,33 @@ pub(super) struct Item {
 pub(super) struct LeftOut {
     pub source: SourceRef,
     reason: String,
+    /// Whether the data has survived on another host, so that the application can run without it.
+    #[serde(skip)]
+    is_elsewhere: bool,
+}
+
+impl LeftOut {
+    fn new(source: &SourceRef, reason: impl Into<String>) -> Self {
+        Self {
+            source: source.clone(),
+            reason: reason.into(),
+            is_elsewhere: false,
+        }
+    }
+
+    fn elsewhere(source: &SourceRef, reason: impl Into<String>) -> Self {
+        Self {
+            is_elsewhere: true,
+            ..Self::new(source, reason)
+        }
+    }
+}
+
+/// The paths that a unit of the lost host needs, and that no recovered source has.
+#[derive(Serialize)]
+pub(super) struct Lack {
+    pub unit: String,
+    paths: Vec<PathBuf>,
 }
 
 /// The preview of a recovery, in its stable JSON form.
@@ -65,6 +97,14 @@ pub(crate) struct Survey {
     pub(super) sources: Vec<Item>,
     pub(super) not_recovered: Vec<LeftOut>,
     pub(super) warnings: Vec<String>,
+    pub(super) lacks: Vec<Lack>,
+    /// What the backups do not record about the host, unless it is accepted.
+    pub(super) undecided: Vec<Difference>,
+    /// The operating system of the lost host, and the command that installs its packages.
+    release: Option<String>,
+    install_command: Option<String>,
+    #[serde(skip)]
+    pub(super) decisions: Decisions,
     /// The vault of the newest restored snapshot.
     #[serde(skip)]
     pub(super) vault: Option<(UnixMillis, holdfast_core::VaultId)>,
@@ -99,6 +139,14 @@ impl Survey {
             sources: Vec::new(),
             not_recovered: Vec::new(),
             warnings: Vec::new(),
+            lacks: Vec::new(),
+            undecided: Vec::new(),
+            release: None,
+            install_command: None,
+            decisions: Decisions {
+                accept: args.accept.iter().copied().collect(),
+                ..Decisions::default()
+            },
             vault: None,
             backed_up_at: 0,
         };
@@ -115,8 +163,8 @@ impl Survey {
                 |text: &String| *text == name.to_string() || (*text == short && name.agent == *host);
             if omitted.iter().any(is_named) {
                 omitted.retain(|text| !is_named(text));
-            } else if let Some(reason) = this.add(cluster, &opener, args, at, &name, &source).await? {
-                this.not_recovered.push(LeftOut { source: name, reason });
+            } else if let Some(left_out) = this.add(cluster, &opener, args, at, &name, &source).await? {
+                this.not_recovered.push(left_out);
             }
         }
         if let Some(text) = omitted.first() {
@@ -128,6 +176,7 @@ impl Survey {
         // Databases may need files such as certificates. Where file sources overlap, the newer one is written last.
         this.sources
             .sort_by_key(|item| (!item.data.is_empty(), item.age.until));
+        this.add_surroundings(args);
         this.refuse_overlaps().await?;
         if !args.omit.is_empty() {
             this.warnings.push(
@@ -144,6 +193,68 @@ impl Survey {
             this.stop_databases(cluster, mismatch.files.until).await?;
         }
         Ok(this)
+    }
+
+    /// Whether a recovered source has this path.
+    pub(super) fn restores(&self, path: &Path) -> bool {
+        let mut roots = self
+            .sources
+            .iter()
+            .flat_map(|item| item.files.iter().chain(&item.data));
+        roots.any(|root| path.starts_with(root))
+    }
+
+    /// Adds what the lost host's inventory tells about the recovery.
+    fn add_surroundings(&mut self, args: &RecoverHostArgs) {
+        let lost = Inventory::newest(self.sources.iter().map(|item| item.opened.root()));
+        let undecided = compare::undecided(lost.as_ref(), &self.decisions);
+        self.undecided.extend(undecided.into_iter().map(compare::unknown));
+        self.undecided.sort_by_key(|difference| difference.aspect);
+        self.undecided.dedup();
+        let Some(lost) = lost else { return };
+        for item in &mut self.sources {
+            let server = item.data.first().and_then(|dir| lost.server_in(dir));
+            item.data
+                .extend(server.and_then(|server| server.separate_dir.clone()));
+        }
+        let is_data_missing = self.not_recovered.iter().any(|left| !left.is_elsewhere);
+        let is_source_left_out = !self.not_recovered.is_empty() || !args.omit.is_empty();
+        for (name, unit) in &lost.units.active {
+            let server = lost
+                .servers
+                .iter()
+                .find(|server| server.unit.as_ref() == Some(name));
+            let is_held = match server {
+                // A file source may have a copy of its directory.
+                Some(server) => {
+                    is_source_left_out && !self.sources.iter().any(|item| item.data.contains(&server.dir))
+                }
+                None => is_data_missing && unit.is_application,
+            };
+            let is_accepted = args
+                .services
+                .iter()
+                .any(|given| [given.clone(), format!("{given}.service")].contains(name))
+                || (server.is_none() && self.decisions.accepts(Aspect::Services));
+            let lacking = lost.lacks_of(name, |path| self.restores(path));
+            let paths = Vec::from_iter(lacking.into_iter().map(|(path, _)| path.to_owned()));
+            if is_held && !is_accepted {
+                self.decisions.hold.insert(name.clone());
+            } else if !paths.is_empty() && !is_accepted {
+                self.lacks.push(Lack {
+                    unit: name.clone(),
+                    paths,
+                });
+            }
+        }
+        if !self.decisions.hold.is_empty() {
+            let units = Vec::from_iter(self.decisions.hold.iter().map(String::as_str)).join(", ");
+            self.warnings.push(format!(
+                "these units stay stopped, because some data is not recovered: {units}"
+            ));
+        }
+        self.install_command = compare::install_command(&lost, None);
+        self.release = Some(lost.release);
     }
 
     /// Plans the databases again for the consistent point. A gap in a stream can make them older still.
@@ -184,9 +295,19 @@ impl Survey {
         at: u64,
         name: &SourceRef,
         source: &v1::Source,
-    ) -> Result<Option<String>> {
-        if let Some(reason) = exclusion(source) {
-            return Ok(Some(reason.into()));
+    ) -> Result<Option<LeftOut>> {
+        if members(source).iter().any(|member| member != name.agent.as_str()) {
+            let reason = "it is replicated, so rebuild this node from the others";
+            return Ok(Some(LeftOut::elsewhere(name, reason)));
+        }
+        if source.postgres.iter().any(|spec| spec.method == "replication") {
+            return Ok(Some(LeftOut::new(
+                name,
+                "its server is in a container or on another host",
+            )));
+        }
+        if source.snapshots == 0 {
+            return Ok(Some(LeftOut::new(name, "it has no snapshots")));
         }
         let request = v1::FindSuccessorRequest {
             source: name.to_string(),
@@ -195,10 +316,8 @@ impl Survey {
         };
         let found = cluster.call(Control::find_successor, &request).await?;
         if !found.successor.is_empty() {
-            return Ok(Some(format!(
-                "it has already been recovered as {}",
-                found.successor
-            )));
+            let reason = format!("it has already been recovered as {}", found.successor);
+            return Ok(Some(LeftOut::elsewhere(name, reason)));
         }
         if !found.ended.is_empty() {
             let reason = escape(&found.ended);
@@ -217,7 +336,9 @@ impl Survey {
             accept_suspect: args.accept_suspect,
         };
         let planned = match cluster.call(Control::plan_restore, &request).await {
-            Err(fault) if fault.kind == ErrorKind::NotFound => return Ok(Some(fault.message)),
+            Err(fault) if fault.kind == ErrorKind::NotFound => {
+                return Ok(Some(LeftOut::new(name, fault.message)));
+            }
             other => other?,
         };
         let row = cluster
@@ -263,9 +384,8 @@ impl Survey {
                 .iter()
                 .find(|root| item.files.iter().any(|path| path == Path::new(root)))
             {
-                return Ok(Some(format!(
-                    "{root} would replace the new host's operating system"
-                )));
+                let reason = format!("{root} would replace the new host's operating system");
+                return Ok(Some(LeftOut::new(name, reason)));
             }
         } else {
             let (kind, settings) = source
@@ -280,9 +400,21 @@ impl Survey {
                 .blocking(move |blobs| Ok((driver.place(&owned, blobs)?, driver.location(&owned, blobs)?)))
                 .await
             {
-                Err(RestoreError::Invalid(reason)) => return Ok(Some(reason.into())),
+                Err(RestoreError::Invalid(reason)) => return Ok(Some(LeftOut::new(name, reason))),
                 other => other?,
             };
+            let own = Inventory::of(snapshot.root());
+            let needs_decision =
+                location.repositories.is_empty() && !self.decisions.accepts(Aspect::Standbys);
+            match compare::standbys(own.as_ref()).filter(|_| needs_decision) {
+                Some(found) if own.is_some_and(|own| own.replicas.is_some()) => {
+                    return Ok(Some(LeftOut::elsewhere(
+                        name,
+                        promoted_reason(&found, name, source, &place.dir),
+                    )));
+                }
+                unknown => self.undecided.extend(unknown),
+            }
             item.repositories = location.repositories;
             item.age.role = holdfast_specs::snapshots(kind).role_with(settings);
             item.step.to = Some(place.dir.display().to_string());
@@ -357,9 +489,38 @@ impl Survey {
                 .iter()
                 .map(|left| format!("NOT RECOVERED: {}: {}", left.source, left.reason)),
         );
+        lines.extend(self.lacks.iter().map(|Lack { unit, paths }| {
+            let paths = Vec::from_iter(paths.iter().map(|path| path.to_string_lossy()));
+            format!("NOT BACKED UP: {}, which {unit} needs", paths.join(", "))
+        }));
+        let unknown = self.undecided.iter();
+        lines.extend(unknown.map(|found| format!("UNKNOWN: {}; {}", found.text, found.remedy)));
         lines.extend(self.warnings.iter().map(|warning| format!("Warning: {warning}")));
+        if let (Some(release), Some(command)) = (&self.release, &self.install_command) {
+            lines.push(String::new());
+            lines.push(format!(
+                "The new host needs {release}. This command installs the lost host's packages there:"
+            ));
+            lines.extend([String::new(), command.clone()]);
+        }
         Vec::from_iter(lines.iter().map(|line| escape(line))).join("\n")
     }
+}
+
+/// Why a database with a standby is left out, and how to continue in either case.
+fn promoted_reason(found: &Difference, name: &SourceRef, source: &v1::Source, dir: &Path) -> String {
+    let rebuild = if source.postgres.is_some() {
+        format!(
+            "rebuild this server as its standby, on the new host: holdfastctl restore {name} --to {} --standby --primary CONNINFO --start",
+            shell::word(&dir.to_string_lossy())
+        )
+    } else {
+        "make this server its replica".into()
+    };
+    format!(
+        "{}. If it was not, add --accept standbys. If it was, {rebuild}",
+        found.text
+    )
 }
 
 /// Whether the source `files` has a file in the directory of `item` that belongs to none of its repositories.
@@ -397,16 +558,4 @@ fn members(source: &v1::Source) -> &[String] {
     members
         .or(source.postgres.as_ref().map(|spec| &spec.members))
         .map_or(&[], Vec::as_slice)
-}
-
-/// Why the definition of a source rules its recovery out.
-fn exclusion(source: &v1::Source) -> Option<&'static str> {
-    let own = source.r#ref.as_ref().map(|name| &name.agent);
-    if members(source).iter().any(|member| Some(member) != own) {
-        Some("it is replicated, so rebuild this node from the others")
-    } else if source.postgres.iter().any(|spec| spec.method == "replication") {
-        Some("its server is in a container or on another host")
-    } else {
-        (source.snapshots == 0).then_some("it has no snapshots")
-    }
 }

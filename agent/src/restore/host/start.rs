@@ -1,0 +1,288 @@
+//! Starts a recovered host in order: the databases, then the services, then cron and the timers.
+
+use super::{
+    data::{self, server_of},
+    gates,
+    inventory::{files::digest, network, units},
+    services::{self, exists, full_name, list},
+    surroundings,
+    tools::{has_systemd, systemctl},
+};
+use crate::restore::consent::{Consent, Stage};
+use holdfast_core::{Result, fault};
+use holdfast_inventory::{Inventory, roles::Role};
+use holdfast_policy::host_recovery::Aspect;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// How long a service must keep running after its start. Most units do not report when they are ready.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
+/// How long the services get to open their ports.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The unit of each restored server, if it has one.
+fn server_units(consent: &Consent) -> BTreeMap<&PathBuf, Option<String>> {
+    let servers = consent.progress.servers.iter();
+    let unit = |dir, kind: &String| services::unit_for(consent, server_of(kind)?, dir);
+    servers.map(|(dir, kind)| (dir, unit(dir, kind))).collect()
+}
+
+pub(crate) fn databases(mut consent: Consent) -> Result<String> {
+    surroundings::complete(&consent)?;
+    if has_systemd() {
+        systemctl(&["daemon-reload"])?;
+    }
+    restart_firewall(&consent)?;
+    let mut started = Vec::new();
+    for (dir, unit) in server_units(&consent) {
+        let kind = &consent.progress.servers[dir];
+        let Some((driver, server)) = holdfast_drivers::setup(kind).zip(server_of(kind)) else {
+            continue;
+        };
+        if let Some(unit) = &unit {
+            systemctl(&["stop", "--", unit])?;
+            server.stop(dir)?;
+            data::link_separate_dir(&consent, server, dir)?;
+            gates::open(|other| other == unit)?;
+            if consent.lost_services().is_none() {
+                systemctl(&["enable", "--", unit])?;
+            }
+            systemctl(&["start", "--", unit])?;
+        }
+        // Debian's unit for PostgreSQL succeeds even if the server does not start.
+        if !driver.live_directories().contains(dir) {
+            return Err(fault::conflict(match unit {
+                Some(unit) => format!("no server runs in {}; see: journalctl -u {unit}", dir.display()),
+                None => format!("no service was found for {}; start its server", dir.display()),
+            }));
+        }
+        started.extend(unit);
+    }
+    consent.progress.stage = Stage::Started;
+    consent.save_progress()?;
+    Ok(format!("started {}", list(&started)))
+}
+
+/// The lost host's units that stay stopped, each with the paths that it lacks. `--service` overrides that.
+pub(crate) fn held(consent: &Consent) -> BTreeMap<&String, Vec<&Path>> {
+    let Some(lost) = consent.lost_services() else {
+        return BTreeMap::new();
+    };
+    let decisions = &consent.progress.decisions;
+    let is_restored = |path: &Path| consent.paths().any(|root| path.starts_with(root));
+    let mut held = BTreeMap::new();
+    for unit in lost
+        .units
+        .active
+        .keys()
+        .filter(|unit| !named(consent).contains(*unit))
+    {
+        let mut lacks = lost.lacks_of(unit, is_restored);
+        lacks.retain(|(path, wanted)| *wanted != Some(digest(path)));
+        // An empty database must not stand in for the real one without a decision about that server.
+        if decisions.accepts(Aspect::Services) && !lost.is_server_unit(unit) {
+            lacks.clear();
+        }
+        if !lacks.is_empty() || decisions.hold.contains(unit) {
+            held.insert(unit, lacks.into_iter().map(|(path, _)| path).collect());
+        }
+    }
+    held
+}
+
+fn named(consent: &Consent) -> BTreeSet<String> {
+    consent
+        .scope
+        .services
+        .iter()
+        .map(|name| full_name(name))
+        .collect()
+}
+
+/// Tries every service, so that one failure does not keep the others down.
+pub(crate) fn services(consent: &Consent) -> Result<String> {
+    let servers = server_units(consent);
+    let unserved = servers.iter().filter(|(_, unit)| unit.is_none());
+    let mut problems = Vec::from_iter(unserved.map(|(dir, _)| {
+        format!(
+            "the server in {} runs without a service, so it does not start at boot",
+            dir.display()
+        )
+    }));
+    let servers = BTreeSet::from_iter(servers.into_values().flatten());
+    let mut wanted = named(consent);
+    if has_systemd() {
+        surroundings::require_firewall(consent)?;
+        let held = held(consent);
+        gates::open(|unit| !held.keys().any(|name| *name == unit))?;
+        let stopped = consent.progress.stopped.iter();
+        let stopped = stopped.filter(|(_, dir)| !consent.progress.servers.contains_key(*dir));
+        let mut restarted = BTreeSet::from_iter(stopped.map(|(unit, _)| unit.clone()));
+        let mut enabled = wanted.clone();
+        if let Some(lost) = consent.lost_services() {
+            let is_wanted = |unit: &&String| Role::of(unit).is_managed() && !held.contains_key(*unit);
+            let keeps = |unit: &String| wanted.contains(unit) || servers.contains(unit);
+            problems.extend(switch_off(consent, lost, &held, &keeps));
+            restarted.retain(|unit| !lost.units.is_switched_off(unit) && !lost.units.enabled.contains(unit));
+            restarted.retain(|unit| !held.contains_key(unit));
+            restarted.extend(lost.units.active.keys().filter(is_wanted).cloned());
+            enabled.extend(lost.units.enabled.iter().filter(is_wanted).cloned());
+        }
+        restarted.retain(|unit| !servers.contains(unit) && exists(unit));
+        let present = units::read()?.0.enabled;
+        for unit in enabled
+            .difference(&present)
+            .filter(|unit| wanted.contains(*unit) || exists(unit))
+        {
+            problems.extend(
+                systemctl(&["enable", "--", unit])
+                    .err()
+                    .map(|error| error.to_string()),
+            );
+        }
+        wanted.extend(restarted);
+        let (schedulers, others): (Vec<&String>, _) =
+            wanted.iter().partition(|unit| Role::of(unit) == Role::Scheduler);
+        start_all(consent, &others);
+        await_ports(consent, &others)?;
+        start_all(consent, &schedulers);
+        problems.extend(unsteady(&wanted)?);
+        gates::open(|_| true)?;
+    } else if !wanted.is_empty() {
+        problems.push(format!("this host has no systemd to start {}", list(&wanted)));
+    }
+    if problems.is_empty() {
+        return Ok(format!("started {}", list(&wanted)));
+    }
+    Err(fault::conflict(problems.join("; ")))
+}
+
+/// Stops and disables the held units, and those that the lost host had switched off. Returns the failures.
+fn switch_off(
+    consent: &Consent,
+    lost: &Inventory,
+    held: &BTreeMap<&String, Vec<&Path>>,
+    keeps: &dyn Fn(&String) -> bool,
+) -> Vec<String> {
+    let present = match units::read() {
+        Ok((present, _)) => present,
+        Err(error) => return vec![error.to_string()],
+    };
+    let used = (present.enabled.iter().chain(present.active.keys())).chain(consent.progress.stopped.keys());
+    let masked = lost.units.masked.difference(&present.masked);
+    let unwanted = used
+        .chain(masked)
+        .filter(|unit| Role::of(unit).is_managed() && lost.units.is_switched_off(unit));
+    let switch_off = |unit: &String| {
+        systemctl(&["disable", "--now", "--", unit])?;
+        // A generator or a dependency would still start these.
+        let is_enabled = systemctl(&["is-enabled", "--", unit]).is_ok_and(|state| state == "enabled-runtime");
+        let is_packaged = !Path::new(holdfast_engine::running::UNIT_DIR).join(unit).exists();
+        if is_packaged && (is_enabled || lost.is_server_unit(unit) || lost.units.masked.contains(unit)) {
+            systemctl(&["mask", "--", unit])?;
+        }
+        Result::<()>::Ok(())
+    };
+    let units = BTreeSet::from_iter(unwanted.chain(held.keys().copied()));
+    let units = units.into_iter().filter(|unit| !keeps(unit) && exists(unit));
+    units
+        .filter_map(|unit| Some(switch_off(unit).err()?.to_string()))
+        .collect()
+}
+
+/// systemd orders the jobs of one command. A running service is restarted, so that it reads the restored configuration.
+fn start_all(consent: &Consent, units: &[&String]) {
+    let has_no_process = |unit: &str| {
+        let active = consent
+            .lost_services()
+            .and_then(|lost| lost.units.active.get(unit));
+        !unit.ends_with(".service") || active.is_some_and(|unit| unit.has_exited)
+    };
+    // A socket cannot start while its service is running.
+    let (sockets, others): (Vec<&str>, Vec<&str>) = units
+        .iter()
+        .map(|unit| unit.as_str())
+        .partition(|unit| unit.ends_with(".socket"));
+    let (started, restarted) = others.into_iter().partition(|unit| has_no_process(unit));
+    for (verb, units) in [("start", sockets), ("restart", restarted), ("start", started)] {
+        // `unsteady` reports each unit that has failed.
+        if !units.is_empty()
+            && let Err(error) = systemctl(&[&[verb, "--"], &units[..]].concat())
+        {
+            tracing::warn!(%error, "some units did not start");
+        }
+    }
+}
+
+/// Waits until these units have the ports that they had on the lost host, or have stopped.
+fn await_ports(consent: &Consent, units: &[&String]) -> Result<()> {
+    let Some(lost) = consent.lost_services() else {
+        return Ok(());
+    };
+    let is_awaited = |unit: &&String| {
+        units.contains(unit)
+            && unit.ends_with(".service")
+            && lost
+                .units
+                .active
+                .get(*unit)
+                .is_some_and(|unit| unit.is_application)
+    };
+    let started = Instant::now();
+    while started.elapsed() < LISTEN_TIMEOUT {
+        let open = BTreeSet::from_iter(
+            network::listening_sockets()?
+                .iter()
+                .map(|socket| socket.local.port()),
+        );
+        let closed = lost.listeners.iter().filter(|(port, _)| !open.contains(port));
+        let mut waiting = closed.filter_map(|(_, listener)| listener.unit.as_ref().filter(is_awaited));
+        if !waiting.any(|unit| systemctl(&["is-active", "--", unit]).is_ok()) {
+            break;
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Describes the units that do not keep running.
+fn unsteady(units: &BTreeSet<String>) -> Result<Vec<String>> {
+    if units.is_empty() {
+        return Ok(Vec::new());
+    }
+    let before = units::show(units.iter().map(String::as_str))?;
+    std::thread::park_timeout(SETTLING_TIME);
+    let after = units::show(units.iter().map(String::as_str))?;
+    let is_steady = |name: &String, unit: &units::Properties| {
+        unit.get("ActiveState") == "active"
+            && before
+                .get(name)
+                .is_some_and(|before| before.get("InvocationID") == unit.get("InvocationID"))
+    };
+    let failed = after.iter().filter(|(name, unit)| !is_steady(name, unit));
+    Ok(failed
+        .map(|(name, _)| format!("{name} does not keep running (see `journalctl -u {name}`)"))
+        .collect())
+}
+
+/// A unit of the firewall may have failed for lack of a file that is restored by now.
+fn restart_firewall(consent: &Consent) -> Result<()> {
+    let Some(lost) = consent.firewall_to_restore() else {
+        return Ok(());
+    };
+    for unit in lost
+        .units
+        .active
+        .keys()
+        .filter(|unit| Role::of(unit) == Role::Firewall)
+    {
+        if let Err(error) = systemctl(&["start", "--", unit]) {
+            tracing::warn!(%error, "a unit of the firewall was not started");
+        }
+    }
+    surroundings::require_firewall(consent)
+}
