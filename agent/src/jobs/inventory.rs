@@ -4,7 +4,7 @@ use crate::restore::{
     host::{inventory, tools::has_systemd},
     service::RestoreService,
 };
-use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault};
+use holdfast_core::{ErrorKind, Fault, Result, SourceRef, fault, unix_millis};
 use holdfast_engine::{config::Config, job_context::JobContext, sources::hooks};
 use holdfast_inventory::Inventory;
 use std::{sync::Arc, time::Duration};
@@ -24,11 +24,12 @@ pub(super) async fn for_backup(
     if source.agent != context.state.membership.name || !has_systemd() {
         return None;
     }
-    let requested_at = holdfast_core::now();
+    let now = || unix_millis(holdfast_core::now());
+    let requested_at = now();
     let saved = || inventory::saved(&context.config.state_dir);
     let current = async {
         let _turn = TURN.lock().await;
-        let is_recent = |saved: &Inventory| (requested_at..=holdfast_core::now()).contains(&saved.taken_at);
+        let is_recent = |saved: &Inventory| (requested_at..=now()).contains(&saved.taken_at);
         // While a hook has stopped an application, the earlier inventory is the true one.
         if let Some(saved) = saved().filter(|saved| is_recent(saved) || hooks::is_any_pending(&context.state))
         {

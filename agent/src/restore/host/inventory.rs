@@ -47,7 +47,7 @@ pub(crate) fn save(config: &Config) -> Result<()> {
 /// An aspect that cannot be read is marked as such, and the others are still returned.
 pub(super) fn read(config: &Config) -> Inventory {
     let mut inventory = Inventory {
-        taken_at: holdfast_core::now(),
+        taken_at: holdfast_core::unix_millis(holdfast_core::now()),
         kept_files: files::kept(),
         ..Inventory::default()
     };
