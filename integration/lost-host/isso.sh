@@ -9,8 +9,9 @@ case $1 in
         useradd --uid "200$(tr -dc 0-9 </etc/hostname)" isso
         install -d -o isso /var/lib/isso
         printf '[general]\ndbpath = /var/lib/isso/comments.db\nhost = http://127.0.0.1:8080/\n' >/etc/isso.conf
-        printf '[Service]\nUser=isso\nExecStart=%s -c /etc/isso.conf run\n' "$(readlink files/venv)/bin/isso" \
-            >/usr/lib/systemd/system/isso.service
+        # A program outside the packages' directories would need a backup.
+        ln -s "$(readlink files/venv)/bin/isso" /usr/bin/
+        printf '[Service]\nUser=isso\nExecStart=/usr/bin/isso -c /etc/isso.conf run\n' >/usr/lib/systemd/system/isso.service
         systemctl start isso
         ;;
     protect)

@@ -18,8 +18,10 @@ case $1 in
             --server-name example.test --report-stats no --data-directory /var/lib/matrix-synapse -c $config >/dev/null
         printf '\ntrusted_key_servers: []\n' >>$config
         sed -i '/- ::1/d' $config
+        # A program outside the packages' directories would need a backup.
+        ln -s "$venv/bin/synapse_homeserver" /usr/bin/
         printf '[Service]\nType=notify\nUser=matrix-synapse\nWorkingDirectory=/var/lib/matrix-synapse\nExecStart=%s\n' \
-            "$venv/bin/synapse_homeserver --config-path=$config" >/usr/lib/systemd/system/matrix-synapse.service
+            "/usr/bin/synapse_homeserver --config-path=$config" >/usr/lib/systemd/system/matrix-synapse.service
         systemctl start matrix-synapse
         ;;
     protect)
