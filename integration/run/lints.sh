@@ -8,8 +8,9 @@ run_lints() {
     need_rust_component fmt rustfmt
     need shellcheck shellcheck
     step "format" cargo fmt --all --check
-    step "shell lints" shellcheck --external-sources .ci/* deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/{,lost-host/}*.sh \
-        integration/applications/*.sh integration/containers/*.sh integration/helm/*.sh docs/*.sh
+    step "shell lints" shellcheck --external-sources .ci/* deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh \
+        integration/{,lost-host/,same-host/,different-host/}*.sh integration/applications/*.sh \
+        integration/containers/*.sh integration/helm/*.sh docs/*.sh
     # These files share variables, so they are checked together.
     step "shell lints of integration/run" shellcheck --external-sources --check-sourced integration/run.sh \
         integration/run/record-test.sh
@@ -160,7 +161,7 @@ check_licences() {
 
 check_python_examples() {
     local examples=deploy/examples/api shop=deploy/examples/shop generated=$CARGO_TARGET_DIR/tools/generated-python
-    local python=("$examples" "$shop" integration/helm integration/tests/end_to_end/files/live_data
+    local python=("$examples" "$shop" integration/helm integration/same-host integration/tests/end_to_end/files/live_data
         integration/tests/end_to_end/postgres/continuous/migrations)
     mkdir -p "$generated"
     step "Python lints" "$HOLDFAST_PYTHON" -m ruff check --no-cache --line-length 110 --select E,F,B,UP "${python[@]}"

@@ -242,6 +242,28 @@ need_for_root_tests() {
     fi
 }
 
+# The packages that the hosts of same-host.sh and different-host.sh install from a local repository. Some depend on the exact
+# version of an installed package, so they are downloaded again when that changes.
+need_host_packages() {
+    local packages=(memcached nginx nginx-common openssh-server redis-server) dependencies installed
+    need cron cron
+    need nft nftables
+    need iptables-save iptables
+    need jq jq
+    export HOLDFAST_HOST_PACKAGES=$CARGO_TARGET_DIR/tools/host-packages
+    installed=$(dpkg-query --show openssh-client redis-tools)
+    [ "$(cat "$HOLDFAST_HOST_PACKAGES/installed" 2>/dev/null)" = "$installed" ] && return
+    [ "$install" = yes ] || fail "$HOLDFAST_HOST_PACKAGES is missing or outdated, and --no-install was given"
+    [ "$apt_updated" = yes ] || apt-get update -qq
+    apt_updated=yes
+    mapfile -t dependencies < <(apt-get install --simulate --no-install-recommends "${packages[@]}" | awk '$1 == "Inst" { print $2 }')
+    rm -rf "$HOLDFAST_HOST_PACKAGES"
+    mkdir -p "$HOLDFAST_HOST_PACKAGES"
+    echo "+ apt-get download ${packages[*]}"
+    env -C "$HOLDFAST_HOST_PACKAGES" apt-get download -qq "${packages[@]}" "${dependencies[@]}"
+    echo "$installed" >"$HOLDFAST_HOST_PACKAGES/installed"
+}
+
 need_for_all_tests() {
     need_nextest
     if [ "$(id -u)" = 0 ]; then need_for_root_tests; fi
@@ -259,6 +281,7 @@ need_for_all_tests() {
     need_patroni
     need_sshd
     need_redis
+    if [ "$(id -u)" = 0 ]; then need_host_packages; fi
     need sqlite3 sqlite3
     need python3 python3
     need logrotate logrotate

@@ -9,9 +9,10 @@ agent/ common/engine/ common/process/: faults files jobs sources/contract stream
 agent/src/actions: recovery
 agent/src/discovery agent/src/protect: sources/protect mounts/discovery
 agent/src/restore common/engine/src/restore_job common/engine/src/test_restore: files monitoring/test_restores postgres/agent_restore postgres/test_restore recovery/plan_restores
-common/client/ common/inventory/ common/job/ controller/ctl/: interfaces recovery
+common/client/ common/job/ controller/ctl/: interfaces recovery
 common/core/ common/kind/ common/sources/ common/version/: interfaces sources/contract sources/example
 common/fs/ common/restore/ common/sources/files/: files sources/verdicts/files stores/offline_restore mounts
+common/inventory/: interfaces recovery mounts/units
 common/net/ proto/: faults interfaces security released_data
 common/notify/ deploy/monitoring/: monitoring
 common/policy/ controller/src/policies controller/src/retention controller/src/scheduling: jobs streams/retention
@@ -41,6 +42,7 @@ controller/src/fleet controller/src/jobs: faults jobs
 controller/src/metrics controller/src/problems: monitoring
 controller/src/stream_tail: controllers/stream_tail postgres/wal streams
 controller/ctl/src/commands/plan/host agent/src/restore/host integration/lost-host integration/readme.sh: mounts/units
+integration/different-host integration/host-recovery.sh integration/same-host: mounts/units
 deploy/ docs/first-day.md: controllers/quickstart controllers/shop interfaces/third_party_clients mounts/units";
 
 /// How a changed file affects a scenario.

@@ -20,6 +20,16 @@ fn lost_host_is_recovered_three_times() {
 }
 
 #[test]
+fn recovered_host_equals_the_lost_one() {
+    run_script("same-host.sh");
+}
+
+#[test]
+fn differences_of_a_new_host_need_decisions() {
+    run_script("different-host.sh");
+}
+
+#[test]
 fn lost_controller_is_replaced_three_times() {
     run_script("lost-controller.sh");
 }
