@@ -104,10 +104,10 @@ script() {
     printf '\nif %s; then %s %s; fi\n' "$3" "$2" "${SERVICE[$1]}"
 }
 
-# recommends PACKAGE SSH_PACKAGE: prints the field that both formats use for optional dependencies.
+# recommends PACKAGE SSH_PACKAGE IP_PACKAGE: prints the field that both formats use for optional dependencies.
 recommends() {
     local list=ca-certificates
-    if [ "$1" != holdfast-agent ]; then list+=", $2"; fi
+    if [ "$1" != holdfast-agent ]; then list+=", $2"; else list+=", $3"; fi
     if [ "$1" = holdfastctl ]; then list+=", fuse3"; fi
     echo "Recommends: $list"
 }
@@ -131,7 +131,7 @@ Architecture: $architecture
 Maintainer: The Holdfast developers
 Installed-Size: $(du -sk "$root/usr" | cut -f1)
 Depends: $depends
-$(recommends "$name" openssh-client)
+$(recommends "$name" openssh-client iproute2)
 Section: admin
 Priority: optional
 Description: ${SUMMARY[$name]}
@@ -156,7 +156,7 @@ build_rpm() {
     {
         printf '%s\n' "Name: $name" "Version: $version" "Release: 1" "Summary: ${SUMMARY[$name]}" "License: Apache-2.0"
         if [ "$name" = holdfast-controller ]; then echo "Requires(post): /usr/bin/systemd-sysusers"; fi
-        recommends "$name" openssh-clients
+        recommends "$name" openssh-clients iproute
         printf '%s\n' %description "$DESCRIPTION" %install "cp -a '$root/usr' '%{buildroot}/'" %files
         find "$root/usr/share/doc" -mindepth 1 -type d -printf '%%dir "/usr/share/doc/%P"\n'
         find "$root" -type f -printf '"/%P"\n' | sed -E '\,/copyright"|/third-party/,s/^/%license /'

@@ -106,6 +106,42 @@ impl Rules {
         self.nftables.iter().map(script).collect()
     }
 
+    /// Rules that empty each table of these that none of `others` has.
+    pub fn emptied_except(&self, others: &[&Self]) -> Self {
+        let is_other = |table: &&Table| {
+            others
+                .iter()
+                .flat_map(|other| &other.nftables)
+                .any(|other| other.name == table.name)
+        };
+        let deleted = self.nftables.iter().filter(|table| !is_other(table));
+        let emptied = |text: fn(&Self) -> &String| {
+            let mut is_selected = false;
+            let mut emptied = String::new();
+            for line in text(self).lines() {
+                if line.starts_with('*') {
+                    is_selected = !others
+                        .iter()
+                        .any(|other| text(other).lines().any(|own| own == line));
+                }
+                if is_selected && !line.starts_with('-') {
+                    emptied.extend([&line.replace(" DROP ", " ACCEPT "), "\n"]);
+                }
+            }
+            emptied
+        };
+        Self {
+            nftables: deleted
+                .map(|table| Table {
+                    name: table.name.clone(),
+                    text: String::new(),
+                })
+                .collect(),
+            iptables: emptied(|rules| &rules.iptables),
+            ip6tables: emptied(|rules| &rules.ip6tables),
+        }
+    }
+
     /// The names, addresses and keywords in the rules.
     pub fn words(&self) -> impl Iterator<Item = &str> {
         let tables = self.nftables.iter().map(|table| &table.text);
@@ -196,6 +232,18 @@ mod tests {
             script.starts_with("table inet site\ndelete table inet site\ntable inet site {\n\tset banned")
         );
         assert!(rules.words().any(|word| word == "eth0") && !rules.iptables.contains("ts-input"));
+    }
+
+    #[test]
+    fn only_unknown_tables_are_emptied() {
+        let rules = Rules::parse(NFT, IPTABLES, "");
+        assert!(rules.emptied_except(&[&rules]).is_empty());
+        let emptied = rules.emptied_except(&[]);
+        assert_eq!(emptied.nft_script(), "table inet site\ndelete table inet site\n");
+        assert_eq!(
+            emptied.iptables,
+            "*filter\n:INPUT ACCEPT [0:0]\n:DOCKER-USER - [0:0]\nCOMMIT\n"
+        );
     }
 
     #[test]

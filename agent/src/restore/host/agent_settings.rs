@@ -39,6 +39,13 @@ pub(crate) fn restore(consent: &Consent, lost: &AgentSettings, file: &Path) -> R
         // The commands may have passwords.
         durable::write(file, text.as_bytes(), mode & 0o700)?;
     }
+    for dir in lost
+        .restore_targets
+        .iter()
+        .filter(|dir| !dir.exists() && dir.parent().is_some_and(Path::exists))
+    {
+        drop_in::create_dir(dir, drop_in::RESTORE_DIR_MODE)?;
+    }
     let targets = drop_in::path_list("restore_targets", &lost.restore_targets)?;
     let update = Update::prepare(
         file,

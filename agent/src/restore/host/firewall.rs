@@ -51,9 +51,10 @@ pub(crate) fn logins() -> Result<BTreeSet<Login>> {
 pub(super) fn obstacle(rules: &Rules, earlier: &BTreeSet<Login>) -> Option<Difference> {
     let refused = || -> Result<Option<Login>> {
         let host = Namespace::new()?;
-        host.enter(|| load(rules))?;
+        let interfaces = network::interface_names()?;
+        host.enter(|| load_for_trial(rules, &interfaces, None))?;
         for login in earlier.union(&logins()?).take(LOGINS_MAX) {
-            if !admits(rules, login)? {
+            if !admits(rules, &interfaces, login)? {
                 return Ok(Some(login.clone()));
             }
         }
@@ -80,7 +81,7 @@ pub(super) fn obstacle(rules: &Rules, earlier: &BTreeSet<Login>) -> Option<Diffe
 }
 
 /// Connects through the rules, between two private networks that have the addresses of the login.
-fn admits(rules: &Rules, login: &Login) -> Result<bool> {
+fn admits(rules: &Rules, interfaces: &[String], login: &Login) -> Result<bool> {
     let route = tools::run("ip", &["route", "get", &login.client.to_string()])?;
     let interface = route.split_whitespace().skip_while(|word| *word != "dev").nth(1);
     let Some(interface) = interface.filter(|name| *name != "lo") else {
@@ -96,29 +97,31 @@ fn admits(rules: &Rules, login: &Login) -> Result<bool> {
         tools::run_with_input("ip", &["-batch", "-"], &commands)
     };
     let _listener = server.enter(|| {
-        let pid = client.0.id().to_string();
-        let pair = [
-            "link",
-            "add",
-            "name",
-            interface,
-            "type",
-            "veth",
-            "peer",
-            "name",
-            TRIAL_CLIENT_INTERFACE,
-            "netns",
-            &pid,
-        ];
-        tools::run("ip", &pair)?;
+        let pid = client.0.id();
+        let pair =
+            format!("link add name {interface} type veth peer name {TRIAL_CLIENT_INTERFACE} netns {pid}\n");
+        tools::run_with_input("ip", &["-batch", "-"], &pair)?;
         connect(interface, login.server.ip(), login.client)?;
-        load(rules)?;
+        load_for_trial(rules, interfaces, Some(interface))?;
         TcpListener::bind(login.server).map_err(fault::io("listen for a trial connection"))
     })?;
     client.enter(|| {
         connect(TRIAL_CLIENT_INTERFACE, login.client, login.server.ip())?;
         Ok(TcpStream::connect_timeout(&login.server, TRIAL_TIMEOUT).is_ok())
     })
+}
+
+/// Loads the rules in a private network. Some rules need the interfaces that they name, except for `existing`, to be created.
+fn load_for_trial(rules: &Rules, interfaces: &[String], existing: Option<&str>) -> Result<()> {
+    let is_needed = |name: &&String| {
+        *name != "lo" && Some(name.as_str()) != existing && rules.words().any(|word| word == *name)
+    };
+    let needed = interfaces.iter().filter(is_needed);
+    let commands: String = needed
+        .map(|name| format!("link add name {name} type veth\n"))
+        .collect();
+    tools::run_with_input("ip", &["-batch", "-"], &commands)?;
+    load(rules)
 }
 
 /// A private network, which exists as long as its process.
@@ -178,33 +181,26 @@ fn load(rules: &Rules) -> Result<()> {
     Ok(())
 }
 
-/// Enables and starts the lost host's firewall, whose files must have been installed.
-pub(super) fn start(lost: &Inventory) -> Result<()> {
+/// Enables the lost host's firewall, whose files must have been installed, and runs `systemctl VERB` for its units.
+pub(super) fn start(lost: &Inventory, verb: &str) -> Result<()> {
+    let earlier = network::rules()?;
     let is_firewall = |unit: &&String| Role::of(unit) == Role::Firewall;
-    let enabling = lost
-        .units
-        .enabled
-        .iter()
-        .filter(is_firewall)
-        .map(|unit| ["enable", "--", unit]);
-    let starting = lost
-        .units
-        .active
-        .keys()
-        .filter(is_firewall)
-        .map(|unit| ["restart", "--", unit]);
-    for arguments in enabling.chain(starting) {
+    let enabled = lost.units.enabled.iter().filter(is_firewall);
+    let active = lost.units.active.keys().filter(is_firewall);
+    let commands = enabled
+        .map(|unit| ("enable", unit))
+        .chain(active.map(|unit| (verb, unit)));
+    for (verb, unit) in commands {
         // The configuration may include a file that is not restored yet. The recorded rules do not depend on it.
-        if let Err(error) = systemctl(&arguments) {
+        if let Err(error) = systemctl(&[verb, "--", unit]) {
             tracing::warn!(%error, "a unit of the firewall was not started");
         }
     }
+    // The configuration may differ from the rules that were in force, and only those have been tried.
     let rules = &lost.firewall.rules;
-    // The configuration may also differ from the rules that were in force, and only those have been tried.
-    if !rules.is_empty() && network::rules()?.lines() != rules.lines() && load(rules).is_ok() {
-        return Ok(());
-    }
-    require(rules)
+    load(&network::rules()?.emptied_except(&[rules, &earlier]))?;
+    // firewalld lets no other program replace its table.
+    load(rules).or_else(|_| require(rules))
 }
 
 /// Loads the rules if any of them is not in force, for example after a restart of the host.

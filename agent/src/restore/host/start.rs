@@ -2,7 +2,7 @@
 
 use super::{
     data::{self, server_of},
-    gates,
+    firewall, gates,
     inventory::{files::digest, network, units},
     services::{self, exists, full_name, list},
     surroundings,
@@ -36,7 +36,10 @@ pub(crate) fn databases(mut consent: Consent) -> Result<String> {
     if has_systemd() {
         systemctl(&["daemon-reload"])?;
     }
-    restart_firewall(&consent)?;
+    // A unit of the firewall may have failed for lack of a file that is restored by now.
+    if let Some(lost) = consent.firewall_to_restore() {
+        firewall::start(lost, "start")?;
+    }
     let mut started = Vec::new();
     for (dir, unit) in server_units(&consent) {
         let kind = &consent.progress.servers[dir];
@@ -134,6 +137,19 @@ pub(crate) fn services(consent: &Consent) -> Result<String> {
         }
         restarted.retain(|unit| !servers.contains(unit) && exists(unit));
         let present = units::read()?.0.enabled;
+        let is_manual = |unit: &&String| {
+            let was_active = consent
+                .lost_services()
+                .is_some_and(|lost| lost.units.active.contains_key(*unit));
+            was_active && Role::of(unit).is_managed()
+        };
+        for unit in present.difference(&enabled).filter(is_manual) {
+            problems.extend(
+                systemctl(&["disable", "--", unit])
+                    .err()
+                    .map(|error| error.to_string()),
+            );
+        }
         for unit in enabled
             .difference(&present)
             .filter(|unit| wanted.contains(*unit) || exists(unit))
@@ -267,22 +283,4 @@ fn unsteady(units: &BTreeSet<String>) -> Result<Vec<String>> {
     Ok(failed
         .map(|(name, _)| format!("{name} does not keep running (see `journalctl -u {name}`)"))
         .collect())
-}
-
-/// A unit of the firewall may have failed for lack of a file that is restored by now.
-fn restart_firewall(consent: &Consent) -> Result<()> {
-    let Some(lost) = consent.firewall_to_restore() else {
-        return Ok(());
-    };
-    for unit in lost
-        .units
-        .active
-        .keys()
-        .filter(|unit| Role::of(unit) == Role::Firewall)
-    {
-        if let Err(error) = systemctl(&["start", "--", unit]) {
-            tracing::warn!(%error, "a unit of the firewall was not started");
-        }
-    }
-    surroundings::require_firewall(consent)
 }

@@ -82,7 +82,7 @@ pub(crate) fn prepare(consent: &Consent) -> Result<()> {
     }
     if let Some(lost) = consent.firewall_to_restore() {
         install(consent, &lost.firewall.files)?;
-        firewall::start(lost)?;
+        firewall::start(lost, "restart")?;
     }
     Ok(())
 }

@@ -128,12 +128,21 @@ struct InterfaceAddress {
     local: String,
 }
 
+fn interfaces() -> Result<Vec<Interface>> {
+    serde_json::from_str(&tools::run("ip", &["-json", "address"])?).map_err(fault::internal)
+}
+
+pub(in crate::restore::host) fn interface_names() -> Result<Vec<String>> {
+    Ok(interfaces()?
+        .into_iter()
+        .map(|interface| interface.ifname)
+        .collect())
+}
+
 /// It needs the inventory's units.
 pub(super) fn read_firewall(inventory: &mut Inventory) -> Result<()> {
     let rules = rules()?;
-    let interfaces: Vec<Interface> =
-        serde_json::from_str(&tools::run("ip", &["-json", "address"])?).map_err(fault::internal)?;
-    for interface in interfaces {
+    for interface in interfaces()? {
         // The application creates these interfaces itself.
         if !holdfast_inventory::roles::is_listed(
             "docker* br-* veth* virbr* wg* tun* tap* tailscale* zt*",

@@ -83,7 +83,7 @@ fn debian_packages(listing: &str, apt_states: &str) -> Packages {
         let is_server = name
             .strip_prefix("postgresql-")
             .is_some_and(|version| version.parse::<u32>().is_ok());
-        if is_server || !(is_implied || matches!(priority, "required" | "important")) {
+        if is_server || !(is_implied || priority == "required") {
             packages.requested.insert(name.into());
         } else {
             packages.others.insert(name.into());

@@ -499,7 +499,7 @@ impl Survey {
         if let (Some(release), Some(command)) = (&self.release, &self.install_command) {
             lines.push(String::new());
             lines.push(format!(
-                "The new host needs {release}. This command installs the lost host's packages there:"
+                "The new host needs {release}. With the lost host's package sources, this installs its packages there:"
             ));
             lines.extend([String::new(), command.clone()]);
         }
