@@ -1,7 +1,7 @@
 //! Compares the inventory of a lost host with that of its replacement.
 
 use crate::{
-    Inventory, PackageFormat, Reach,
+    Inventory, PackageFormat, Packages, Reach,
     roles::{Role, is_host_package},
 };
 use holdfast_core::{escape, shell};
@@ -132,12 +132,37 @@ pub fn differences(
 
 /// The command that installs the lost host's packages, except for those that `new` has. `None` if there are none.
 pub fn install_command(lost: &Inventory, new: Option<&Inventory>) -> Option<String> {
-    let missing = missing_packages(lost, new);
-    let program = match lost.packages.format {
+    let none = Packages::default();
+    let present = new.map_or(&none, |new| &new.packages);
+    let wanted = &lost.packages;
+    let program = match wanted.format {
         PackageFormat::Deb => "apt-get update && apt-get install -y --no-upgrade",
         PackageFormat::Rpm => "dnf install -y",
     };
-    (!missing.is_empty()).then(|| format!("{program} {}", words(missing)))
+    let mut commands = vec![
+        (
+            "dnf module enable -y",
+            words(wanted.streams.difference(&present.streams)),
+        ),
+        (program, words(missing_packages(lost, new))),
+        (
+            "setsebool -P",
+            words(wanted.booleans.difference(&present.booleans)),
+        ),
+    ];
+    for [label, protocol, port] in wanted.labelled_ports.difference(&present.labelled_ports) {
+        commands.push((
+            "semanage port -a",
+            format!("-t {} -p {}", words([label]), words([protocol, port])),
+        ));
+    }
+    commands.retain(|(_, arguments)| !arguments.is_empty());
+    let commands = Vec::from_iter(
+        commands
+            .iter()
+            .map(|(program, arguments)| format!("{program} {arguments}")),
+    );
+    (!commands.is_empty()).then(|| commands.join(" && "))
 }
 
 fn missing_packages<'l>(lost: &'l Inventory, new: Option<&Inventory>) -> Vec<&'l String> {
@@ -188,12 +213,11 @@ fn surroundings(lost: &Inventory, new: &Inventory, command_len_max: usize) -> Ve
         } else {
             "run the command above that installs the packages".into()
         };
-        let count = holdfast_core::count_of(missing_packages(lost, Some(new)).len(), "package");
-        found.push(Difference::problem(
-            Aspect::Packages,
-            format!("the new host lacks {count}"),
-            remedy,
-        ));
+        let text = match missing_packages(lost, Some(new)).len() {
+            0 => "the new host lacks settings of dnf or SELinux".into(),
+            count => format!("the new host lacks {}", holdfast_core::count_of(count, "package")),
+        };
+        found.push(Difference::problem(Aspect::Packages, text, remedy));
     }
     let unmounted = unmounted(lost, new, true);
     if !unmounted.is_empty() {
@@ -237,8 +261,13 @@ fn login_rules(lost: &Inventory, new: &Inventory) -> Vec<Difference> {
         );
         let remedy = if file == Path::new(SSH_SETTINGS) {
             format!(
-                "if they admit you, run there: printf '%s\\n' {} >/etc/ssh/sshd_config.d/00-recovered.conf && systemctl reload sshd",
-                words(missing)
+                "if they admit you, run there: printf '%s\\n' {} >/etc/ssh/sshd_config.d/00-recovered.conf && systemctl try-reload-or-restart {}",
+                words(missing),
+                if lost.packages.format == PackageFormat::Deb {
+                    "ssh"
+                } else {
+                    "sshd"
+                }
             )
         } else {
             "add them if they admit you".into()
@@ -345,6 +374,13 @@ fn units(
                 "was not started, because some data is not restored".into(),
                 format!("restore that data, and run there: {start}"),
             ),
+            None if role == Role::Snap => {
+                let snap = name.split('.').nth(1).unwrap_or_default().to_owned();
+                (
+                    "is not running".into(),
+                    format!("run there: snap install {}", words([&snap])),
+                )
+            }
             None if role == Role::Tunnel => (
                 "was not started, because it could cut off your connection".into(),
                 format!("run there: {start}"),

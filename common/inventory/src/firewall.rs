@@ -1,31 +1,18 @@
 //! The packet filter of a host, in the text forms of `nft` and `iptables-save`.
 
-use crate::File;
+use crate::{File, roles::is_listed};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Parts of the names of the tables, chains and interfaces whose rules a program maintains itself.
-const TRANSIENT: [&str; 17] = [
-    "DOCKER",
-    "docker",
-    " br-",
-    "f2b-",
-    "KUBE-",
-    "kube-proxy",
-    "CNI-",
-    "NETAVARK",
-    "netavark",
-    "LIBVIRT",
-    "libvirt",
-    " ts-",
-    "crowdsec",
-    "CROWDSEC",
-    "sshguard",
-    "lxd",
-    "incus",
-];
+/// The tables of nftables and the chains of iptables that a program maintains itself.
+const TRANSIENT_TABLES: &str =
+    "docker-bridges f2b-* kube-proxy netavark libvirt_network crowdsec* sshguard lxd incus";
+const TRANSIENT_CHAINS: &str = "DOCKER* f2b-* KUBE-* CNI-* NETAVARK* LIBVIRT* ts-* CROWDSEC* sshguard";
 /// Docker leaves this chain to the administrator.
-const DOCKER_USER_CHAIN: [&str; 2] = [":DOCKER-USER ", "-A DOCKER-USER "];
+const DOCKER_USER_CHAIN: &str = "DOCKER-USER";
+/// The chains to which Docker adds rules for its interfaces.
+const ROUTING_CHAINS: &str = "FORWARD PREROUTING POSTROUTING";
+const DOCKER_INTERFACES: &str = "docker0 docker_gwbridge br-*";
 /// The verdicts and statements without which rules change nothing.
 const EFFECTS: [&str; 6] = ["drop", "reject", "dnat", "snat", "redirect", "masquerade"];
 
@@ -74,19 +61,21 @@ impl Rules {
                 table.text.extend([line, "\n"]);
             }
         }
-        let is_saved_by_iptables = |name: &str| {
-            let (saved, name) = match name.split_once(' ') {
-                Some(("ip", name)) => (iptables, name),
-                Some(("ip6", name)) => (ip6tables, name),
-                _ => return false,
+        let iptables = permanent_lines(iptables);
+        let ip6tables = permanent_lines(ip6tables);
+        nftables.retain(|table| {
+            let (family, name) = table.name.split_once(' ').unwrap_or_default();
+            let saved = match family {
+                "ip" => iptables.as_str(),
+                "ip6" => ip6tables.as_str(),
+                _ => "",
             };
-            saved.lines().any(|line| line.strip_prefix('*') == Some(name))
-        };
-        nftables.retain(|table| !is_saved_by_iptables(&table.name) && !is_transient(&table.name));
+            !sections(saved).any(|(other, _)| other == name) && !is_listed(TRANSIENT_TABLES, name)
+        });
         let rules = Self {
             nftables,
-            iptables: permanent_lines(iptables),
-            ip6tables: permanent_lines(ip6tables),
+            iptables,
+            ip6tables,
         };
         let has_effect = |word: &str| EFFECTS.iter().any(|effect| effect.eq_ignore_ascii_case(word));
         if rules.words().any(has_effect) {
@@ -106,39 +95,46 @@ impl Rules {
         self.nftables.iter().map(script).collect()
     }
 
-    /// Rules that empty each table of these that none of `others` has.
-    pub fn emptied_except(&self, others: &[&Self]) -> Self {
-        let is_other = |table: &&Table| {
-            others
+    /// The rules to load, so that these become `wanted`. A table that is already right is omitted, because loading it would
+    /// disturb the program that manages it. Other tables are emptied, unless `kept` has them.
+    pub fn changes_to(&self, wanted: &Self, kept: &Self) -> Self {
+        let is_known = |name: &str| {
+            wanted
+                .nftables
                 .iter()
-                .flat_map(|other| &other.nftables)
-                .any(|other| other.name == table.name)
+                .chain(&kept.nftables)
+                .any(|other| other.name == name)
         };
-        let deleted = self.nftables.iter().filter(|table| !is_other(table));
-        let emptied = |text: fn(&Self) -> &String| {
-            let mut is_selected = false;
-            let mut emptied = String::new();
-            for line in text(self).lines() {
-                if line.starts_with('*') {
-                    is_selected = !others
-                        .iter()
-                        .any(|other| text(other).lines().any(|own| own == line));
-                }
-                if is_selected && !line.starts_with('-') {
-                    emptied.extend([&line.replace(" DROP ", " ACCEPT "), "\n"]);
-                }
-            }
+        let unknown = self.nftables.iter().filter(|table| !is_known(&table.name));
+        let deleted = unknown.map(|table| Table {
+            name: table.name.clone(),
+            text: String::new(),
+        });
+        let changed = wanted
+            .nftables
+            .iter()
+            .filter(|table| !self.nftables.contains(table));
+        let changes = |text: fn(&Self) -> &String| {
+            let is_known = |name: &str| {
+                sections(text(wanted))
+                    .chain(sections(text(kept)))
+                    .any(|(other, _)| other == name)
+            };
+            let unknown = sections(text(self)).filter(|(name, _)| !is_known(name));
+            let chains = unknown
+                .flat_map(|(_, section)| section.split_inclusive('\n'))
+                .filter(|line| !line.starts_with('-'));
+            let emptied = chains.map(|line| line.replace(" DROP ", " ACCEPT "));
+            let changed =
+                sections(text(wanted)).filter(|section| !sections(text(self)).any(|own| own == *section));
             emptied
+                .chain(changed.map(|(_, section)| section.to_owned()))
+                .collect()
         };
         Self {
-            nftables: deleted
-                .map(|table| Table {
-                    name: table.name.clone(),
-                    text: String::new(),
-                })
-                .collect(),
-            iptables: emptied(|rules| &rules.iptables),
-            ip6tables: emptied(|rules| &rules.ip6tables),
+            nftables: deleted.chain(changed.cloned()).collect(),
+            iptables: changes(|rules| &rules.iptables),
+            ip6tables: changes(|rules| &rules.ip6tables),
         }
     }
 
@@ -179,23 +175,47 @@ impl Rules {
     }
 }
 
-fn is_transient(line: &str) -> bool {
-    TRANSIENT.iter().any(|part| line.contains(part))
+/// The name and the text of each table in the output of [`permanent_lines`].
+fn sections(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let sections = text.split_inclusive("\nCOMMIT\n");
+    sections.filter_map(|section| Some((section.lines().next()?.strip_prefix('*')?, section)))
 }
 
-/// The output of `iptables-save` without comments, counters and transient rules.
+/// Whether a line of `iptables-save` declares a chain or a rule that a program maintains itself.
+fn is_transient(line: &str) -> bool {
+    let words = Vec::from_iter(line.trim_start_matches(':').split(' '));
+    let values = |options: &'static [&'static str]| {
+        words
+            .windows(2)
+            .filter(|pair| options.contains(&pair[0]))
+            .map(|pair| pair[1])
+    };
+    let chain = values(&["-A"])
+        .chain(words.first().copied())
+        .next()
+        .unwrap_or_default();
+    let has_docker_interface = values(&["-i", "-o"]).any(|name| is_listed(DOCKER_INTERFACES, name));
+    (is_listed(TRANSIENT_CHAINS, chain) && chain != DOCKER_USER_CHAIN)
+        || values(&["-j", "-g"]).any(|target| is_listed(TRANSIENT_CHAINS, target))
+        || values(&["--match-set"]).any(|set| is_listed(TRANSIENT_TABLES, set))
+        || (is_listed(ROUTING_CHAINS, chain) && has_docker_interface)
+}
+
+/// The output of `iptables-save` without comments, counters, transient rules, and tables that it cannot show completely.
 fn permanent_lines(saved: &str) -> String {
+    let comments = saved
+        .lines()
+        .filter_map(|line| line.strip_prefix("# Table `")?.split_once('\''));
+    let incomplete = BTreeSet::from_iter(comments.map(|(table, _)| table));
     let mut text = String::new();
-    for line in saved.lines().filter(|line| !line.starts_with('#')) {
-        let without_comment = line.split(" --comment ").next().unwrap_or(line);
-        let target = line.rsplit_once(" -j ").map_or("", |(_, target)| target);
-        let is_own_chain = DOCKER_USER_CHAIN.iter().any(|start| line.starts_with(start));
-        // A leading space lets the names of chains match like those of targets.
-        let subject = format!("{} {target}", without_comment.replacen(':', " ", 1));
-        if is_transient(&subject) && !is_own_chain {
-            continue;
-        }
+    let mut table = "";
+    for line in saved
+        .lines()
+        .filter(|line| !line.starts_with('#') && !is_transient(line))
+    {
+        table = line.strip_prefix('*').unwrap_or(table);
         match line.rsplit_once(" [").filter(|_| line.starts_with(':')) {
+            _ if incomplete.contains(table) => {}
             Some((chain, _counters)) => text.extend([chain, " [0:0]\n"]),
             None => text.extend([line, "\n"]),
         }
@@ -235,15 +255,40 @@ mod tests {
     }
 
     #[test]
-    fn only_unknown_tables_are_emptied() {
+    fn only_tables_that_differ_are_loaded() {
         let rules = Rules::parse(NFT, IPTABLES, "");
-        assert!(rules.emptied_except(&[&rules]).is_empty());
-        let emptied = rules.emptied_except(&[]);
+        let none = Rules::default();
+        assert!(rules.changes_to(&rules, &none).is_empty() && rules.changes_to(&none, &rules).is_empty());
+        assert_eq!(none.changes_to(&rules, &none), rules);
+        let emptied = rules.changes_to(&none, &none);
         assert_eq!(emptied.nft_script(), "table inet site\ndelete table inet site\n");
         assert_eq!(
             emptied.iptables,
             "*filter\n:INPUT ACCEPT [0:0]\n:DOCKER-USER - [0:0]\nCOMMIT\n"
         );
+        let other_set = Rules::parse(&NFT.replace("192.0.2.9", "192.0.2.8"), IPTABLES, "");
+        assert_eq!(other_set.changes_to(&rules, &none).nftables, rules.nftables);
+    }
+
+    #[test]
+    fn a_table_that_iptables_cannot_show_is_taken_from_nftables() {
+        let nft = "table ip filter {\n\tchain input {\n\t\tdrop\n\t}\n}\n";
+        let saved = "# Table `filter' contains incompatible base-chains, use 'nft' tool to list them.\n*filter\nCOMMIT\n";
+        assert_eq!(
+            Vec::from_iter(Rules::parse(nft, saved, "").lines()),
+            ["ip filter input: drop"]
+        );
+    }
+
+    #[test]
+    fn the_administrators_rules_may_mention_docker() {
+        for line in [
+            "-A ufw-user-input -i docker0 -j DROP",
+            "-A INPUT -i br-lan -j ACCEPT",
+            ":ufw-docker-logging-deny - [0:0]",
+        ] {
+            assert!(!is_transient(line), "{line}");
+        }
     }
 
     #[test]

@@ -45,6 +45,7 @@ pub struct Inventory {
     pub network_names: BTreeSet<String>,
     /// The lines that restrict logins, by the file in which they are set.
     pub login_rules: BTreeMap<PathBuf, BTreeSet<String>>,
+    pub ssh_ports: BTreeSet<u16>,
     /// The mount points of data, each with whether its file system is on the network.
     pub mounts: BTreeMap<PathBuf, bool>,
     /// Crontabs and the administrator's units.
@@ -66,6 +67,12 @@ pub struct Packages {
     pub others: BTreeSet<String>,
     /// The configuration files of packages that have been deleted.
     pub removed_files: BTreeSet<PathBuf>,
+    /// The enabled streams of dnf's modules, as `NAME:STREAM`.
+    pub streams: BTreeSet<String>,
+    /// The changed booleans of SELinux, as `NAME=VALUE`.
+    pub booleans: BTreeSet<String>,
+    /// The ports that the administrator has labelled for SELinux, as type, protocol and port.
+    pub labelled_ports: BTreeSet<[String; 3]>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ pub const HOST_PATHS: &str = "\
     /etc/holdfast /usr/local/bin/holdfast* /root/.config/holdfast /proc /sys";
 /// The units of a machine's boot process, hardware, provider, network, logins and agent. `*` matches any part of a name.
 const HOST_UNITS: &str = "holdfast* *.mount *.automount *.swap systemd-* dbus* \
-    getty* serial-getty* console-setup* console-getty* container-getty* user@* user-runtime-dir@* ssh* sssd* nslcd* nscd* winbind* auditd* audit-rules* polkit* rpcbind* rpc-* nfs-client* \
+    getty* serial-getty* console-setup* console-getty* container-getty* user@* user-runtime-dir@* snapd* ssh* sssd* nslcd* nscd* winbind* auditd* audit-rules* polkit* rpcbind* rpc-* nfs-client* \
     networking* NetworkManager* networkd-* netplan* ifup* dhc* wpa_* resolvconf* \
     cloud-init* cloud-config* cloud-final* amazon-ssm* snap.amazon-ssm* ec2* google-guest* google-os* google-s* google-disk* gce-* walinuxagent* waagent* hv-* hyperv* qemu-guest* open-vm* \
     vmtoolsd* vgauth* xe-* droplet-agent* hc-* lxd-agent* \
@@ -27,6 +27,8 @@ const HOST_UNITS: &str = "holdfast* *.mount *.automount *.swap systemd-* dbus* \
     haveged* selinux*";
 /// The units of VPNs. Starting or stopping one could cut off the administrator.
 const TUNNEL_UNITS: &str = "openvpn* wg-* tailscale* zerotier* strongswan* ipsec*";
+/// snapd generates these for one revision of a snap.
+const SNAP_UNITS: &str = "snap.*";
 const FIREWALL_UNITS: &str = "nftables* firewalld* ufw* netfilter-persistent* iptables* ip6tables*";
 const SCHEDULER_UNITS: &str = "cron.service crond.service anacron* atd.service *.timer *.path";
 /// The packages of a machine's boot process, hardware, provider, network and agent.
@@ -45,6 +47,8 @@ pub enum Role {
     Host,
     /// It is compared, but left to the administrator.
     Tunnel,
+    /// It is compared, but left to snapd.
+    Snap,
     /// It starts first.
     Firewall,
     /// It starts after the databases.
@@ -58,6 +62,7 @@ impl Role {
         let roles = [
             (HOST_UNITS, Self::Host),
             (TUNNEL_UNITS, Self::Tunnel),
+            (SNAP_UNITS, Self::Snap),
             (FIREWALL_UNITS, Self::Firewall),
             (SCHEDULER_UNITS, Self::Scheduler),
         ];
@@ -73,7 +78,7 @@ impl Role {
 
 /// The patterns of the units that are not [managed](Role::is_managed).
 pub fn unmanaged_units() -> impl Iterator<Item = &'static str> {
-    [HOST_UNITS, TUNNEL_UNITS, FIREWALL_UNITS]
+    [HOST_UNITS, TUNNEL_UNITS, SNAP_UNITS, FIREWALL_UNITS]
         .into_iter()
         .flat_map(|patterns| patterns.split(' '))
 }

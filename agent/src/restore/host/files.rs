@@ -8,7 +8,9 @@ use super::{
 };
 use crate::restore::{consent::Consent, history};
 use holdfast_core::{Accounts, Code, Fault, Result, fault};
-use holdfast_engine::{blocking::blocking, job_context::JobContext, restore::describe_problems, restore_job};
+use holdfast_engine::{
+    blocking::blocking, job_context::JobContext, restore::describe_problems, restore_job, running::UNIT_DIR,
+};
 use holdfast_inventory::Inventory;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec};
 use holdfast_repo::{Entry, EntryKind};
@@ -99,7 +101,10 @@ impl Selection {
 
     /// The comparison of the inventories lists the host's own paths, if they differ.
     fn describe_kept(&self, consent: &Consent) -> Option<String> {
-        let is_compared = |path: &&String| consent.progress.lost.is_some() && is_host_path(Path::new(path));
+        let is_compared = |path: &&String| {
+            consent.progress.lost.is_some()
+                && (is_host_path(Path::new(path)) || Path::new(path).starts_with(UNIT_DIR))
+        };
         let others = Vec::from_iter(self.kept.iter().filter(|path| !is_compared(path)).cloned());
         let list = list_first(&others, LISTED_MAX);
         (!list.is_empty()).then(|| {

@@ -1,7 +1,7 @@
 //! Recreates the firewall of a lost host, unless it would lock the administrator out.
 
 use super::{
-    inventory::network,
+    inventory::{network, units},
     tools::{self, systemctl},
 };
 use crate::restore::consent::Login;
@@ -23,6 +23,7 @@ use std::{
 const LOGINS_MAX: usize = 8;
 /// How long a trial connection waits before it counts as dropped.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
+const FIREWALLD: &str = "firewalld.service";
 const TRIAL_CLIENT_INTERFACE: &str = "holdfast-trial";
 
 /// The current SSH sessions from other machines.
@@ -48,7 +49,9 @@ pub(crate) fn logins() -> Result<BTreeSet<Login>> {
 }
 
 /// Why the rules must not be loaded. `earlier` are the sessions at the time of the consent, which may have ended since.
-pub(super) fn obstacle(rules: &Rules, earlier: &BTreeSet<Login>) -> Option<Difference> {
+pub(super) fn obstacle(lost: &Inventory, new: &Inventory, earlier: &BTreeSet<Login>) -> Option<Difference> {
+    let rules = &lost.firewall.rules;
+    let has_other_port = !new.ssh_ports.is_empty() && lost.ssh_ports.is_disjoint(&new.ssh_ports);
     let refused = || -> Result<Option<Login>> {
         let host = Namespace::new()?;
         let interfaces = network::interface_names()?;
@@ -64,6 +67,9 @@ pub(super) fn obstacle(rules: &Rules, earlier: &BTreeSet<Login>) -> Option<Diffe
         return None;
     }
     let text = match refused() {
+        Ok(None) if has_other_port && earlier.is_empty() && logins().is_ok_and(|now| now.is_empty()) => {
+            "the lost host had no SSH server on the new host's port, and no session is open with which to try its firewall".into()
+        }
         Ok(None) => return None,
         Ok(Some(Login { server, client })) => {
             format!(
@@ -187,8 +193,13 @@ pub(super) fn start(lost: &Inventory, verb: &str) -> Result<()> {
     let is_firewall = |unit: &&String| Role::of(unit) == Role::Firewall;
     let enabled = lost.units.enabled.iter().filter(is_firewall);
     let active = lost.units.active.keys().filter(is_firewall);
-    let commands = enabled
-        .map(|unit| ("enable", unit))
+    let present = units::read()?.0.enabled;
+    let unwanted = present
+        .iter()
+        .filter(|unit| is_firewall(unit) && lost.units.is_switched_off(unit));
+    let commands = unwanted
+        .map(|unit| ("disable", unit))
+        .chain(enabled.map(|unit| ("enable", unit)))
         .chain(active.map(|unit| (verb, unit)));
     for (verb, unit) in commands {
         // The configuration may include a file that is not restored yet. The recorded rules do not depend on it.
@@ -196,17 +207,22 @@ pub(super) fn start(lost: &Inventory, verb: &str) -> Result<()> {
             tracing::warn!(%error, "a unit of the firewall was not started");
         }
     }
+    if lost.units.active.contains_key(FIREWALLD) {
+        // The unit is active before its rules are loaded. This waits for them.
+        let _ = tools::run("firewall-cmd", &["--state"]);
+    }
     // The configuration may differ from the rules that were in force, and only those have been tried.
-    let rules = &lost.firewall.rules;
-    load(&network::rules()?.emptied_except(&[rules, &earlier]))?;
-    // firewalld lets no other program replace its table.
-    load(rules).or_else(|_| require(rules))
+    load(&network::rules()?.changes_to(&lost.firewall.rules, &earlier))
 }
 
 /// Loads the rules if any of them is not in force, for example after a restart of the host.
 pub(super) fn require(rules: &Rules) -> Result<()> {
-    if rules.is_empty() || rules.lines().is_subset(&network::rules()?.lines()) {
+    if rules.is_empty() {
         return Ok(());
     }
-    load(rules)
+    let present = network::rules()?;
+    if rules.lines().is_subset(&present.lines()) {
+        return Ok(());
+    }
+    load(&present.changes_to(rules, &present))
 }

@@ -260,7 +260,7 @@ fn await_ports(consent: &Consent, units: &[&String]) -> Result<()> {
         if !waiting.any(|unit| systemctl(&["is-active", "--", unit]).is_ok()) {
             break;
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        pause(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -271,7 +271,7 @@ fn unsteady(units: &BTreeSet<String>) -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let before = units::show(units.iter().map(String::as_str))?;
-    std::thread::park_timeout(SETTLING_TIME);
+    pause(SETTLING_TIME);
     let after = units::show(units.iter().map(String::as_str))?;
     let is_steady = |name: &String, unit: &units::Properties| {
         unit.get("ActiveState") == "active"
@@ -283,4 +283,12 @@ fn unsteady(units: &BTreeSet<String>) -> Result<Vec<String>> {
     Ok(failed
         .map(|(name, _)| format!("{name} does not keep running (see `journalctl -u {name}`)"))
         .collect())
+}
+
+/// A parked thread can wake early.
+fn pause(duration: Duration) {
+    let started = Instant::now();
+    while let Some(remaining) = duration.checked_sub(started.elapsed()) {
+        std::thread::park_timeout(remaining);
+    }
 }

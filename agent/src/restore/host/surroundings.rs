@@ -54,10 +54,10 @@ pub(crate) fn obstacles(config: &Config, consent: &Consent) -> Vec<String> {
             .map(compare::unknown),
     );
     if let Some(lost) = lost {
-        found.extend(compare::obstacles(lost, &inventory::read(config), decisions));
-    }
-    if let Some(lost) = consent.firewall_to_restore() {
-        found.extend(firewall::obstacle(&lost.firewall.rules, &consent.logins));
+        let new = inventory::read(config);
+        found.extend(compare::obstacles(lost, &new, decisions));
+        let with_firewall = consent.firewall_to_restore();
+        found.extend(with_firewall.and_then(|lost| firewall::obstacle(lost, &new, &consent.logins)));
     }
     found.sort_by_key(|difference| difference.aspect);
     found.iter().map(with_decision).collect()

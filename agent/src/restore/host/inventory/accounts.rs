@@ -49,9 +49,18 @@ pub(super) fn read(inventory: &mut Inventory, sockets: &[Socket]) -> Result<()> 
             .login_rules
             .insert(file.into(), rules.map(String::from).collect());
     }
-    if sockets.iter().any(Socket::is_ssh) {
-        let rules = ssh_rules(&tools::run("sshd", &["-T"])?);
-        inventory.login_rules.insert(SSH_SETTINGS.into(), rules);
+    let starts_on_demand = || tools::systemctl(&["is-active", "ssh.socket", "sshd.socket"]).is_ok();
+    if sockets.iter().any(Socket::is_ssh) || starts_on_demand() {
+        // The server creates this directory at its start, and its test needs it too.
+        let _ = holdfast_core::make_shared_dir(Path::new("/run/sshd"), 0o755);
+        let settings = tools::run("sshd", &["-T"])?;
+        inventory
+            .login_rules
+            .insert(SSH_SETTINGS.into(), ssh_rules(&settings));
+        inventory.ssh_ports = settings
+            .lines()
+            .filter_map(|line| line.strip_prefix("port ")?.parse().ok())
+            .collect();
     }
     Ok(())
 }

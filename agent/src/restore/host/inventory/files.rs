@@ -128,26 +128,28 @@ pub(super) fn units_and_crontabs(packaged_files: &BTreeSet<PathBuf>) -> Result<V
         Role::of(name.strip_suffix(".d").unwrap_or(&name)).is_managed()
     };
     let mut paths = Vec::from_iter(entries(Path::new(UNIT_DIR)).into_iter().filter(is_managed));
-    // `systemctl link` installs a unit as a link to a file of the same name.
-    let is_linked = |link: &PathBuf, target: &PathBuf| {
-        target != link
-            && target.file_name() == link.file_name()
-            && !target.starts_with("/usr/lib")
-            && !target.starts_with("/lib")
+    let scripts = CRON_SCRIPTS.iter().flat_map(|dir| entries(Path::new(dir)));
+    paths.extend(scripts.filter(|script| !packaged_files.contains(script)));
+    paths.extend(
+        CRONTABS
+            .iter()
+            .flat_map(|path| walk(Path::new(path)))
+            .map(|(path, _)| path),
+    );
+    // `systemctl link` installs a unit as a link to a file of the same name. Other links among the units are aliases.
+    let is_linked = |link: &Path, target: &PathBuf| {
+        let is_packaged = target.starts_with("/usr/lib") || target.starts_with("/lib");
+        !is_packaged && (is_crontab(link) || target.file_name() == link.file_name())
     };
-    let mut linked = Vec::new();
-    for link in paths.iter().filter(|path| path.is_file()) {
+    let mut files = Vec::new();
+    for link in paths.iter().filter(|path| path.is_symlink() && path.is_file()) {
         let target = link.canonicalize().ok().filter(|target| is_linked(link, target));
-        linked.extend(read(target)?.into_iter().map(|file| File {
+        files.extend(read(target)?.into_iter().map(|file| File {
             path: link.clone(),
             ..file
         }));
     }
-    paths.extend(CRONTABS.map(PathBuf::from));
-    let scripts = CRON_SCRIPTS.iter().flat_map(|dir| entries(Path::new(dir)));
-    paths.extend(scripts.filter(|script| !packaged_files.contains(script)));
-    let mut files = read(paths)?;
-    files.append(&mut linked);
+    files.extend(read(paths)?);
     files.retain(|file| !AT_QUEUES.iter().any(|dir| file.path.starts_with(dir)));
     Ok(files)
 }

@@ -3,6 +3,7 @@
 use super::{files, units::Table};
 use crate::restore::host::tools;
 use holdfast_core::{Result, fault};
+use holdfast_engine::detect::small_text;
 use holdfast_inventory::{Inventory, Listener, Reach, firewall::Rules, roles::Role};
 use serde::Deserialize;
 use std::{
@@ -169,15 +170,37 @@ pub(super) fn read_firewall(inventory: &mut Inventory) -> Result<()> {
 
 /// The rules in force in the network namespace of this thread.
 pub(in crate::restore::host) fn rules() -> Result<Rules> {
-    let output =
-        |program, arguments: &[&str]| Ok(tools::run_if_installed(program, arguments)?.unwrap_or_default());
-    let listings: [Result<String>; 3] = [
-        output("nft", &["--stateless", "list", "ruleset"]),
-        output("iptables-save", &[]),
-        output("ip6tables-save", &[]),
-    ];
-    let [nft, iptables, ip6tables] = listings;
-    let rules = Rules::parse(&nft?, &iptables?, &ip6tables?);
+    let output = |program, arguments: &[&str]| {
+        tools::run_if_installed(program, arguments).map(Option::unwrap_or_default)
+    };
+    let nft = output("nft", &["--stateless", "list", "ruleset"])?;
+    let rules = Rules::parse(
+        &nft,
+        &output("iptables-save", &[])?,
+        &output("ip6tables-save", &[])?,
+    );
+    // The two variants of iptables do not see each other's rules.
+    for (tables, program, recorded) in [
+        (
+            "/proc/net/ip_tables_names",
+            "iptables-legacy-save",
+            &rules.iptables,
+        ),
+        (
+            "/proc/net/ip6_tables_names",
+            "ip6tables-legacy-save",
+            &rules.ip6tables,
+        ),
+    ] {
+        if !small_text(tables).is_empty() {
+            let legacy = Rules::parse("", &output(program, &[])?, "");
+            if !legacy.is_empty() && legacy.iptables != *recorded {
+                return Err(fault::invalid(format!(
+                    "`{program}` shows rules that iptables does not manage"
+                )));
+            }
+        }
+    }
     if rules.nft_script().len() + rules.iptables.len() + rules.ip6tables.len() > RULES_MAX {
         return Err(fault::invalid("the firewall has too many rules"));
     }

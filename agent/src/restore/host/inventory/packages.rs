@@ -1,11 +1,12 @@
 //! Reads the release and the packages of a host of the Debian or Red Hat family.
 
+use super::files::expand;
 use crate::restore::host::tools;
 use holdfast_core::{Result, fault};
 use holdfast_engine::detect::small_text;
 use holdfast_inventory::{Inventory, PackageFormat, Packages};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -15,6 +16,7 @@ const DPKG_FORMAT: &str =
 const RPM_FORMAT: &str = "%{NAME}\t[%{PROVIDENAME} ]\t[%{REQUIRENAME} ]\n";
 /// `apt-mark` would print the same, but takes most of a second.
 const APT_STATES: &str = "/var/lib/apt/extended_states";
+const SELINUX_POLICY: &str = "/var/lib/selinux/targeted/active";
 
 /// `packaged_files` receives the configuration files of all packages.
 pub(super) fn read(inventory: &mut Inventory, packaged_files: &mut BTreeSet<PathBuf>) -> Result<()> {
@@ -35,6 +37,7 @@ pub(super) fn read(inventory: &mut Inventory, packaged_files: &mut BTreeSet<Path
             .ok_or_else(|| fault::unsupported("this host has neither dpkg nor rpm"))
         };
         inventory.packages = rpm_packages(&query(&["--queryformat", RPM_FORMAT])?);
+        add_settings(&mut inventory.packages);
         let files = query(&["--configfiles", "--noghost"])?;
         packaged_files.extend(
             files
@@ -92,34 +95,79 @@ fn debian_packages(listing: &str, apt_states: &str) -> Packages {
     packages
 }
 
-/// RPM does not record why a package was installed. Those that no other one requires imply the rest.
+/// RPM does not record why a package was installed. Those that no other one requires imply the rest, except for packages that
+/// only require each other.
 fn rpm_packages(listing: &str) -> Packages {
-    let rows = Vec::from_iter(listing.lines().filter_map(
-        |line| match Vec::from_iter(line.split('\t'))[..] {
-            [name, provides, requires] => {
-                Some((name, BTreeSet::from_iter(provides.split_whitespace()), requires))
+    let mut providers = BTreeMap::<&str, Vec<&str>>::new();
+    let mut capabilities = BTreeMap::new();
+    for line in listing.lines() {
+        if let [name, provides, requires] = Vec::from_iter(line.split('\t'))[..] {
+            for capability in provides.split_whitespace() {
+                providers.entry(capability).or_default().push(name);
             }
-            _ => None,
-        },
-    ));
-    let required = rows.iter().flat_map(|(_, provides, requires)| {
-        requires
-            .split_whitespace()
-            .filter(move |capability| !provides.contains(capability))
-    });
-    let required = BTreeSet::from_iter(required);
+            capabilities.insert(name, requires);
+        }
+    }
+    let dependencies = |name: &str| {
+        let required = capabilities
+            .get(name)
+            .into_iter()
+            .flat_map(|requires| requires.split_whitespace());
+        let found = required
+            .filter_map(|capability| providers.get(capability))
+            .flatten();
+        Vec::from_iter(found.copied().filter(|provider| *provider != name))
+    };
+    let required = BTreeSet::from_iter(capabilities.keys().flat_map(|name| dependencies(name)));
+    let mut names = Vec::from_iter(capabilities.keys().copied());
+    names.sort_by_key(|name| required.contains(name));
     let mut packages = Packages {
         format: PackageFormat::Rpm,
         ..Packages::default()
     };
-    for (name, provides, _) in &rows {
-        if provides.is_disjoint(&required) {
-            packages.requested.insert((*name).into());
-        } else {
-            packages.others.insert((*name).into());
+    for name in names {
+        if packages.others.contains(name) {
+            continue;
+        }
+        packages.requested.insert(name.into());
+        let mut pending = dependencies(name);
+        while let Some(name) = pending.pop() {
+            if !packages.requested.contains(name) && packages.others.insert(name.into()) {
+                pending.extend(dependencies(name));
+            }
         }
     }
     packages
+}
+
+/// Adds the settings of dnf and SELinux on which the packages of the Red Hat family depend.
+fn add_settings(packages: &mut Packages) {
+    for module in expand("/etc/dnf/modules.d/*.module").iter().map(small_text) {
+        let value = |key: &str| {
+            module
+                .lines()
+                .find_map(|line| line.strip_prefix(key))
+                .unwrap_or_default()
+        };
+        if value("state=") == "enabled" {
+            packages
+                .streams
+                .insert(format!("{}:{}", value("name="), value("stream=")));
+        }
+    }
+    let booleans = small_text(Path::new(SELINUX_POLICY).join("booleans.local"));
+    let booleans = booleans
+        .lines()
+        .filter(|line| !line.starts_with('#') && line.contains('='));
+    packages.booleans.extend(booleans.map(String::from));
+    for line in small_text(Path::new(SELINUX_POLICY).join("ports.local")).lines() {
+        if let ["portcon", protocol, port, context] = Vec::from_iter(line.split_whitespace())[..] {
+            let label = context.split(':').nth(2).unwrap_or_default();
+            packages
+                .labelled_ports
+                .insert([label, protocol, port].map(String::from));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -152,5 +200,7 @@ mod tests {
             "nginx\tnginx config(nginx) \tconfig(nginx) libssl.so \nopenssl-libs\tlibssl.so \t\n",
         );
         assert_eq!(Vec::from_iter(packages.requested), ["nginx"]);
+        let packages = rpm_packages("cronie\tcronie \tanacron \nanacron\tanacron \tcronie \n");
+        assert_eq!((packages.requested.len(), packages.others.len()), (1, 1));
     }
 }

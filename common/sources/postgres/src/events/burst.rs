@@ -56,6 +56,8 @@ pub(super) struct Shape {
     version: Option<Place>,
     /// The usual pause between the next transactions of this kind, if there are several.
     next_pace: Option<u64>,
+    /// The first rows of those transactions.
+    upcoming: Vec<Place>,
 }
 
 impl Shape {
@@ -111,6 +113,7 @@ impl Shape {
                 .map(|(_, place)| place)
                 .filter(|_| operation == Operation::Update),
             next_pace: None,
+            upcoming: Vec::new(),
         })
     }
 
@@ -208,6 +211,11 @@ impl Lookahead {
                 .waiting
                 .iter()
                 .filter(|(_, other)| other.as_ref().is_some_and(|other| other.kind == shape.kind));
+            let shapes = alike
+                .clone()
+                .take(PAUSES_AHEAD)
+                .filter_map(|(_, next)| next.as_ref());
+            let upcoming = shapes.map(|next| next.places[0]).collect();
             let mut previous = commit.at;
             let mut pauses = Vec::from_iter(
                 alike
@@ -216,6 +224,7 @@ impl Lookahead {
             );
             let first = pauses.first().copied();
             pauses.sort_unstable();
+            shape.upcoming = upcoming;
             // A transaction shortly before a burst does not have the burst's pace.
             shape.next_pace = pauses
                 .get(pauses.len() / 2)
@@ -245,6 +254,8 @@ pub(super) struct Burst {
     recent: VecDeque<(Place, Option<Place>)>,
     /// The number of transactions that began directly after one of those rows.
     advances: u64,
+    /// The last row of the latest such transaction.
+    head: Option<Place>,
     /// The rows that any transaction has inserted into the table meanwhile.
     inserted: u64,
 }
@@ -263,6 +274,7 @@ impl Burst {
             reversals: 0,
             recent: VecDeque::new(),
             advances: 0,
+            head: None,
             inserted: 0,
         }
     }
@@ -329,7 +341,21 @@ impl Burst {
                 self.count > 1 && next.all_rows < usual && (is_near || self.is_followed_by(next))
             };
         // An update of the same rows may be an attempt to repair them.
-        keeps_pace && keeps_size && !(has_damage && self.exceeds_table(next.rows, tables))
+        (keeps_pace || self.is_resumed_by(next))
+            && keeps_size
+            && !(has_damage && self.exceeds_table(next.rows, tables))
+    }
+
+    /// Whether a fast loop continues at the row where it stalled. On a busy server, its pace may then be irregular.
+    fn is_resumed_by(&self, next: &Shape) -> bool {
+        let is_fast_loop = next.rows < FEW_ROWS
+            && self.advances >= TRANSACTIONS_MIN.max(self.count / SWEEP_SHARE)
+            && self.pace().is_some_and(|pace| pace <= ROW_JITTER_MS);
+        self.head.filter(|_| is_fast_loop).is_some_and(|head| {
+            // The application's transactions may come first, and may have moved a row.
+            let following = next.upcoming.iter().filter(|place| is_after(**place, head, 3));
+            is_after(next.places[0], head, 1) || following.count() > 1
+        })
     }
 
     /// Whether it moves through the table, and visits each row once.
@@ -350,8 +376,10 @@ impl Burst {
         let first = next.places[0];
         // The versions of a frequently updated row also follow each other.
         let is_revisit = self.recent.iter().any(|(_, version)| *version == Some(first));
-        self.advances +=
-            u64::from(!is_revisit && self.recent.iter().any(|(last, _)| is_after(first, *last, 1)));
+        if !is_revisit && self.recent.iter().any(|(last, _)| is_after(first, *last, 1)) {
+            self.advances += 1;
+            self.head = Some(next.places[1]);
+        }
         self.recent.truncate(RECENT_MAX);
         self.recent.push_front((next.places[1], next.version));
     }

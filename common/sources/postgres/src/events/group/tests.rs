@@ -237,6 +237,21 @@ fn a_last_batch_joins_although_the_application_moved_its_only_row() {
 }
 
 #[test]
+fn a_loop_that_stalls_and_then_is_slower_is_one_incident() {
+    for interruption in [None, Some("300 update users 1")] {
+        let pause = |row| match row {
+            ..=40 => 1,
+            41 => 300,
+            _ => 60,
+        };
+        let mut script = Vec::from_iter((1..=50).map(|row| format!("{} update users 1 {row}", pause(row))));
+        script.splice(40..40, interruption.map(String::from));
+        let script = Vec::from_iter(script.iter().map(String::as_str));
+        assert_eq!(incidents(&script), [Vec::from_iter(0..script.len())]);
+    }
+}
+
+#[test]
 fn a_loop_that_becomes_faster_is_one_incident() {
     let lines = (1..=1500).map(|row| format!("{} delete a 1 {row}", if row < 1200 { 60 } else { 1 }));
     let lines = Vec::from_iter(lines);
