@@ -39,9 +39,27 @@ ExecStart=/usr/bin/python3 /opt/shop/shop.py
 [Install]
 WantedBy=multi-user.target
 END
-    echo 'server { listen 80; location / { proxy_pass http://127.0.0.1:8000; } }' >/etc/nginx/conf.d/shop.conf
+    echo 'server { listen 80; location / { proxy_pass http://shop.internal:8000; } access_log /var/log/shop/access.log; }' >/etc/nginx/conf.d/shop.conf
     systemctl enable --now shop
     systemctl restart nginx
+}
+
+# What the application expects of its host, and of each boot.
+configure_environment() {
+    ln -sf /usr/share/zoneinfo/Asia/Tokyo /etc/localtime
+    echo '127.0.0.1 shop.internal' >>/etc/hosts
+    install -d -o shop -m 750 /var/log/shop
+    echo 'd /run/shop 0750 shop shop' >/etc/tmpfiles.d/shop.conf
+    systemd-tmpfiles --create shop.conf
+    cat >/etc/systemd/system/shop-prepare.service <<'END'
+[Service]
+Type=oneshot
+User=shop
+ExecStart=/usr/bin/touch /run/shop/prepared
+[Install]
+WantedBy=multi-user.target
+END
+    systemctl enable --now shop-prepare
 }
 
 # Each job logs the orders that it sees, or its error.
@@ -98,8 +116,8 @@ case $1 in
     image)
         install_postgres
         systemctl enable --now cron logrotate.timer postgresql
-        # Without this file, the next start of cron runs the @reboot jobs.
-        timeout 180 sh -c 'until rm /run/crond.reboot; do sleep 0.1; done'
+        # This file keeps the next start of cron from running the @reboot jobs.
+        timeout 180 sh -c 'until test -e /run/crond.reboot; do sleep 0.1; done'
         ;;
     install)
         # On a bare system, a package's account takes this account's ID.
@@ -107,6 +125,7 @@ case $1 in
         apt-get install -y memcached nginx redis-server
         systemctl disable --now memcached logrotate.timer
         rm /etc/nginx/sites-enabled/default /etc/logrotate.d/nginx
+        configure_environment
         configure_databases
         configure_web_service
         schedule_jobs
@@ -149,6 +168,8 @@ END
         crontab -u shop -l
         find /etc/{cron.d,logrotate.d,nginx,shop} /opt/shop /srv/shop /var/spool/cron -printf '%p %u %g %m %l\n' | sort
         describe_wal
+        date +%Z
+        stat -c '%n %U %a' /var/log/shop /run/shop /run/shop/prepared
         python3 files/agent-settings.py
         find /var/lib/holdfast-agent/ -path '*/undo@*/permission.json' | sed 's/.*@/undo /' | sort
         ;;

@@ -6,6 +6,7 @@ mod accounts;
 pub(crate) mod agent_settings;
 mod aside;
 pub(crate) mod data;
+mod environment;
 pub(crate) mod files;
 pub(crate) mod firewall;
 mod gates;

@@ -124,6 +124,7 @@ pub fn differences(
     if !lost.unread.contains(&Aspect::Services) && !new.unread.contains(&Aspect::Services) {
         found.extend(units(lost, new, decisions, is_restored));
         found.extend(listeners(lost, new));
+        found.extend(host_names(lost, new));
     }
     found.extend(notes(lost, new));
     found.sort_by_key(|difference| (difference.severity, difference.aspect));
@@ -154,6 +155,13 @@ pub fn install_command(lost: &Inventory, new: Option<&Inventory>) -> Option<Stri
         commands.push((
             "semanage port -a",
             format!("-t {} -p {}", words([label]), words([protocol, port])),
+        ));
+    }
+    let locales = words(wanted.locales.difference(&present.locales));
+    if !locales.is_empty() {
+        commands.push((
+            "printf '%s\\n'",
+            format!("{locales} >>/etc/locale.gen && locale-gen"),
         ));
     }
     commands.retain(|(_, arguments)| !arguments.is_empty());
@@ -214,7 +222,7 @@ fn surroundings(lost: &Inventory, new: &Inventory, command_len_max: usize) -> Ve
             "run the command above that installs the packages".into()
         };
         let text = match missing_packages(lost, Some(new)).len() {
-            0 => "the new host lacks settings of dnf or SELinux".into(),
+            0 => "the new host lacks locales, or settings of dnf or SELinux".into(),
             count => format!("the new host lacks {}", holdfast_core::count_of(count, "package")),
         };
         found.push(Difference::problem(Aspect::Packages, text, remedy));
@@ -452,15 +460,23 @@ fn listeners(lost: &Inventory, new: &Inventory) -> Vec<Difference> {
     found
 }
 
+fn host_names(lost: &Inventory, new: &Inventory) -> Option<Difference> {
+    let names = lost.environment.host_names.keys();
+    let missing = Vec::from_iter(names.filter(|name| !new.environment.host_names.contains_key(*name)));
+    let text = format!(
+        "/etc/hosts lacks names that had the lost host's address: {}",
+        list(&missing)
+    );
+    (!missing.is_empty())
+        .then(|| Difference::problem(Aspect::Services, text, "add them with the new host's address"))
+}
+
 fn notes(lost: &Inventory, new: &Inventory) -> Vec<Difference> {
     let mut found = Vec::new();
     let changed = (lost.kept_files.iter()).filter(|(path, digest)| new.kept_files.get(*path) != Some(digest));
     let changed = Vec::from_iter(changed.map(|(path, _)| path.display().to_string()));
     if !changed.is_empty() {
-        let text = format!(
-            "these paths belong to the new host, and differ from the lost host's: {}",
-            list(changed)
-        );
+        let text = format!("the new host has kept its own version of {}", list(changed));
         found.push(Difference::note(Aspect::Logins, text));
     }
     let unmounted = unmounted(lost, new, false);

@@ -48,7 +48,8 @@ pub struct Inventory {
     pub ssh_ports: BTreeSet<u16>,
     /// The mount points of data, each with whether its file system is on the network.
     pub mounts: BTreeMap<PathBuf, bool>,
-    /// Crontabs and the administrator's units.
+    pub environment: Environment,
+    /// Crontabs, and the administrator's units and entries for `systemd-tmpfiles`.
     pub files: Vec<File>,
     /// The configuration that a recovery never replaces.
     pub kept_files: BTreeMap<PathBuf, Digest>,
@@ -67,6 +68,8 @@ pub struct Packages {
     pub others: BTreeSet<String>,
     /// The configuration files of packages that have been deleted.
     pub removed_files: BTreeSet<PathBuf>,
+    /// The lines of Debian's `/etc/locale.gen`.
+    pub locales: BTreeSet<String>,
     /// The enabled streams of dnf's modules, as `NAME:STREAM`.
     pub streams: BTreeSet<String>,
     /// The changed booleans of SELinux, as `NAME=VALUE`.
@@ -121,7 +124,7 @@ pub struct ActiveUnit {
     pub is_changing: bool,
     /// Whether it has only run a command, and left no process.
     pub has_exited: bool,
-    /// Whether it listens on a port, runs a database or crontabs, or was written by the administrator.
+    /// Whether it listens on a port, runs a database or crontabs, or was written or configured by the administrator.
     pub is_application: bool,
     /// The paths of an application that no package provides. One without a digest is a directory of data.
     pub needs: BTreeMap<PathBuf, Option<Digest>>,
@@ -141,6 +144,24 @@ pub enum Reach {
     Loopback,
     SomeAddresses,
     AllAddresses,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Environment {
+    /// Such as `Europe/Berlin`.
+    pub time_zone: Option<String>,
+    /// The address of each name in `/etc/hosts`, without the host's own names.
+    pub host_names: BTreeMap<String, String>,
+    /// The directories in `/var/log`, by name.
+    pub log_dirs: BTreeMap<String, Directory>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Directory {
+    pub mode: u32,
+    pub user: String,
+    pub group: String,
 }
 
 /// A running database server.

@@ -18,7 +18,7 @@ pub const HOST_PATHS: &str = "\
     /etc/holdfast /usr/local/bin/holdfast* /root/.config/holdfast /proc /sys";
 /// The units of a machine's boot process, hardware, provider, network, logins and agent. `*` matches any part of a name.
 const HOST_UNITS: &str = "holdfast* *.mount *.automount *.swap systemd-* dbus* \
-    getty* serial-getty* console-setup* console-getty* container-getty* user@* user-runtime-dir@* snapd* ssh* sssd* nslcd* nscd* winbind* auditd* audit-rules* polkit* rpcbind* rpc-* nfs-client* \
+    getty* serial-getty* console-setup* console-getty* container-getty* user@* user-runtime-dir@* chrony* ntp* snapd* ssh* sssd* nslcd* nscd* winbind* auditd* audit-rules* polkit* rpcbind* rpc-* nfs-client* \
     networking* NetworkManager* networkd-* netplan* ifup* dhc* wpa_* resolvconf* \
     cloud-init* cloud-config* cloud-final* amazon-ssm* snap.amazon-ssm* ec2* google-guest* google-os* google-s* google-disk* gce-* walinuxagent* waagent* hv-* hyperv* qemu-guest* open-vm* \
     vmtoolsd* vgauth* xe-* droplet-agent* hc-* lxd-agent* \

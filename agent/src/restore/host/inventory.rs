@@ -5,6 +5,7 @@
 
 pub(super) mod accounts;
 pub(super) mod agent;
+pub(super) mod environment;
 pub(super) mod files;
 mod needs;
 pub(super) mod network;
@@ -109,6 +110,7 @@ fn read_services(
     inventory.units = units;
     inventory.listeners = network::listeners(sockets, &properties);
     inventory.servers = servers()?;
+    inventory.environment = environment::read()?;
     inventory.files = files::units_and_crontabs(packaged_files)?;
     needs::add(inventory, &properties, packaged_files)
 }

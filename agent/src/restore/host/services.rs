@@ -70,7 +70,7 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
     let mut units =
         BTreeMap::from_iter(daemons.filter_map(|user| Some((user.unit.clone()?, user.working_dir.clone()))));
     if has_systemd() {
-        for unit in exposed_units()? {
+        for unit in exposed_units(consent)? {
             units.entry(unit).or_default();
         }
     }
@@ -100,17 +100,24 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
     Ok(units)
 }
 
-/// The running units that could act on a half-restored host, or serve it: the schedulers, and those with a port.
-fn exposed_units() -> Result<Vec<String>> {
+/// The running units that could act on a half-restored host, or serve it: the schedulers, the lost host's applications, and
+/// those with a port.
+fn exposed_units(consent: &Consent) -> Result<Vec<String>> {
     let (present, properties) = units::read()?;
     let mut listeners = network::listeners(&network::listening_sockets()?, &properties);
     let name_server = listeners.remove(&DNS_PORT).and_then(|listener| listener.unit);
     let listening = listeners.into_values().filter_map(|listener| listener.unit);
-    let schedulers = present
+    let is_application = |unit: &String| {
+        let lost = consent
+            .lost_services()
+            .and_then(|lost| lost.units.active.get(unit));
+        lost.is_some_and(|unit| unit.is_application)
+    };
+    let acting = present
         .active
         .into_keys()
-        .filter(|unit| Role::of(unit) == Role::Scheduler);
-    Ok(schedulers
+        .filter(|unit| Role::of(unit) == Role::Scheduler || is_application(unit));
+    Ok(acting
         .chain(listening)
         .filter(|unit| Some(unit) != name_server.as_ref())
         .collect())

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::restore::consent::{Consent, Stage};
 use holdfast_core::{Result, fault};
+use holdfast_engine::setup::protect::host::remove_file;
 use holdfast_inventory::{Inventory, roles::Role};
 use holdfast_policy::host_recovery::Aspect;
 use std::{
@@ -22,6 +23,8 @@ use std::{
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// How long the services get to open their ports.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Without these files, Debian's cron and cronie run the `@reboot` jobs when they start.
+const CRON_BOOT_MARKERS: [&str; 2] = ["/run/crond.reboot", "/run/cron.reboot"];
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The unit of each restored server, if it has one.
@@ -163,9 +166,18 @@ pub(crate) fn services(consent: &Consent) -> Result<String> {
         wanted.extend(restarted);
         let (schedulers, others): (Vec<&String>, _) =
             wanted.iter().partition(|unit| Role::of(unit) == Role::Scheduler);
+        let (early_jobs, late_jobs) = boot_jobs(consent, &others)?;
+        problems.extend(run_jobs(&early_jobs, held.is_empty()));
         start_all(consent, &others);
         await_ports(consent, &others)?;
+        problems.extend(run_jobs(&late_jobs, held.is_empty()));
+        if consent.lost_services().is_some() {
+            for marker in CRON_BOOT_MARKERS {
+                remove_file(Path::new(marker))?;
+            }
+        }
         start_all(consent, &schedulers);
+        await_ports(consent, &schedulers)?;
         problems.extend(unsteady(&wanted)?);
         gates::open(|_| true)?;
     } else if !wanted.is_empty() {
@@ -208,6 +220,47 @@ fn switch_off(
     units
         .filter_map(|unit| Some(switch_off(unit).err()?.to_string()))
         .collect()
+}
+
+/// The administrator's units that run once at each boot: those that precede `services`, and those that follow one of them.
+fn boot_jobs(consent: &Consent, services: &[&String]) -> Result<(Vec<String>, Vec<String>)> {
+    let lost = consent.lost_services().map(|lost| &lost.units);
+    let inactive = lost.into_iter().flat_map(|lost| {
+        lost.enabled
+            .iter()
+            .filter(|unit| !lost.active.contains_key(*unit))
+    });
+    let mut jobs = units::show(
+        inactive
+            .filter(|unit| Role::of(unit) == Role::Service && !unit.contains("@."))
+            .map(String::as_str),
+    )?;
+    jobs.retain(|_, unit| {
+        unit.get("Type") == "oneshot" && unit.is_hand_written() && unit.get("TriggeredBy").is_empty()
+    });
+    // A unit that only a shutdown wants is not among the dependencies of a boot.
+    let at_boot = systemctl(&["list-dependencies", "--plain", "--full", "multi-user.target"])?;
+    jobs.retain(|name, _| at_boot.split_whitespace().any(|unit| unit == name));
+    let is_early = |name: &String| {
+        !jobs[name]
+            .get("After")
+            .split(' ')
+            .any(|unit| services.iter().any(|service| *service == unit))
+    };
+    Ok(jobs.keys().cloned().partition(is_early))
+}
+
+/// Returns the problems. Unless the host `is_complete`, a job could act on missing data.
+fn run_jobs(jobs: &[String], is_complete: bool) -> Vec<String> {
+    let run = |job: &String| match is_complete {
+        true => systemctl(&["start", "--", job])
+            .err()
+            .map(|error| error.to_string()),
+        false => Some(format!(
+            "{job} was not run, because other units are stopped (run it after them)"
+        )),
+    };
+    jobs.iter().filter_map(run).collect()
 }
 
 /// systemd orders the jobs of one command. A running service is restarted, so that it reads the restored configuration.

@@ -1,7 +1,7 @@
 //! Checks and recreates what surrounded the lost host's data: its firewall, accounts, units and crontabs.
 
 use super::{
-    accounts, aside, firewall, inventory,
+    accounts, aside, environment, firewall, inventory,
     layout::{Layout, Treatment},
 };
 use crate::restore::consent::{Consent, not_allowed};
@@ -101,6 +101,7 @@ pub(crate) fn complete(consent: &Consent) -> Result<()> {
         return Ok(());
     };
     install(consent, &lost.files)?;
+    environment::restore(consent, lost)?;
     let layout = Layout::read(consent)?;
     let is_unwanted = |path: &&std::path::PathBuf| {
         is_configuration(path) && path.is_file() && layout.treatment(path) == Treatment::Replace

@@ -23,6 +23,7 @@ const CRON_SCRIPTS: [&str; 4] = [
     "/etc/cron.weekly",
     "/etc/cron.monthly",
 ];
+const TMPFILES_DIR: &str = "/etc/tmpfiles.d";
 /// The queues of `at`, whose jobs must not run a second time.
 const AT_QUEUES: [&str; 2] = ["/var/spool/cron/atjobs", "/var/spool/cron/atspool"];
 /// Maximum size of a file that an inventory contains, and of the part of a file that a digest covers.
@@ -128,6 +129,12 @@ pub(super) fn units_and_crontabs(packaged_files: &BTreeSet<PathBuf>) -> Result<V
         Role::of(name.strip_suffix(".d").unwrap_or(&name)).is_managed()
     };
     let mut paths = Vec::from_iter(entries(Path::new(UNIT_DIR)).into_iter().filter(is_managed));
+    let temporary = entries(Path::new(TMPFILES_DIR));
+    paths.extend(
+        temporary
+            .into_iter()
+            .filter(|file| !packaged_files.contains(file)),
+    );
     let scripts = CRON_SCRIPTS.iter().flat_map(|dir| entries(Path::new(dir)));
     paths.extend(scripts.filter(|script| !packaged_files.contains(script)));
     paths.extend(

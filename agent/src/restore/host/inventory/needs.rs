@@ -1,7 +1,7 @@
 //! Determines which units are applications, and the paths without which they must not start.
 
 use super::{
-    files::{digest, is_crontab},
+    files::{digest, is_crontab, walk},
     is_text,
     units::{self, Properties, Table},
 };
@@ -13,6 +13,8 @@ use holdfast_inventory::{
 };
 use std::{
     collections::BTreeSet,
+    fs::Metadata,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -63,8 +65,12 @@ pub(super) fn add(
                 .split_whitespace()
                 .filter_map(|name| triggered.get(name));
             paths.extend(services.chain([unit]).flat_map(paths_of_unit));
+            paths.extend(own_configuration(name, packaged_files));
         } else {
-            continue;
+            paths.extend(own_configuration(name, packaged_files));
+            if paths.is_empty() || !name.ends_with(".service") {
+                continue;
+            }
         }
         paths.retain(|path| is_needed(inventory, path));
         applications.push((name, paths));
@@ -111,10 +117,29 @@ fn paths_of_unit(unit: &Properties) -> Vec<PathBuf> {
     let mut paths = Vec::from_iter(keys.iter().flat_map(|key| unit.all(key)).flat_map(paths_in));
     let states = unit.get("StateDirectory").split_whitespace();
     paths.extend(states.map(|name| Path::new("/var/lib").join(name)));
-    // A package's configuration is usually named like its unit.
-    let name = unit.get("Id").split(['@', '.']).next().unwrap_or_default();
-    paths.extend([format!("/etc/{name}").into(), format!("/etc/{name}.conf").into()]);
     paths
+}
+
+/// The configuration that is named like a unit, unless it is as its package has installed it.
+fn own_configuration(unit: &str, packaged_files: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
+    let name = unit.split(['@', '.']).next().unwrap_or_default();
+    let short_name = name
+        .strip_suffix('d')
+        .filter(|_| !Path::new("/etc").join(name).exists());
+    let paths = [name]
+        .into_iter()
+        .chain(short_name)
+        .flat_map(|name| [format!("/etc/{name}"), format!("/etc/{name}.conf")]);
+    // A package's file keeps the modification time that it had when the package was built.
+    let is_changed = |(path, metadata): (PathBuf, Metadata)| {
+        !packaged_files.contains(&path) || metadata.mtime() + 1 >= metadata.ctime()
+    };
+    let is_candidate = |path: &PathBuf| !name.is_empty() && !is_host_path(path);
+    paths
+        .map(PathBuf::from)
+        .filter(is_candidate)
+        .filter(|path| walk(path).into_iter().any(is_changed))
+        .collect()
 }
 
 fn paths_in_crontab(text: &str) -> Vec<PathBuf> {

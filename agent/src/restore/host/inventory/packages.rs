@@ -24,6 +24,12 @@ pub(super) fn read(inventory: &mut Inventory, packaged_files: &mut BTreeSet<Path
     if Path::new("/etc/debian_version").exists() {
         let listing = tools::run("dpkg-query", &["--show", "--showformat", DPKG_FORMAT])?;
         inventory.packages = debian_packages(&listing, &small_text(APT_STATES));
+        let locales = small_text("/etc/locale.gen");
+        let locales = locales
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
+        inventory.packages.locales = locales.map(String::from).collect();
         let files = listing
             .lines()
             .filter_map(|line| line.strip_prefix(" /")?.split(' ').next());

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, path::Path};
 const PACKAGE_DIRS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 const TYPES: [&str; 4] = [".service", ".socket", ".timer", ".path"];
 const PROPERTIES: &str = "--property=Id,ActiveState,SubState,Type,DefaultDependencies,FragmentPath,Triggers,TriggeredBy,\
-    Listen,WorkingDirectory,StateDirectory,EnvironmentFiles,ExecStart,ExecStartPre,InvocationID";
+    Listen,WorkingDirectory,StateDirectory,EnvironmentFiles,ExecStart,ExecStartPre,InvocationID,After";
 
 /// The output of `systemctl show` for one unit. A property can have several lines.
 #[derive(Default)]

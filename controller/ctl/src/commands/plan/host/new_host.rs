@@ -56,7 +56,7 @@ impl Hosts {
     pub fn require_old_stopped(&self) -> Result<()> {
         self.old.as_ref().filter(|agent| agent.connected).map_or(Ok(()), |agent| {
             Err(conflict(format!("{} is still connected; nothing was restored", agent.name))
-                .with_hint("shut that host down, or use --dry-run; a host that has just failed counts as connected for up to a minute"))
+                .with_hint("if it is the recovered host, the recovery is over. Otherwise shut it down, or use --dry-run; a host that has just failed counts as connected for up to a minute"))
         })
     }
 }

@@ -53,16 +53,12 @@ pub(super) async fn differences(
             )],
         };
     }
-    let is_explained =
-        |found: &Difference| found.aspect == Aspect::Services && found.severity == Severity::Problem;
-    if !found.iter().any(is_explained) {
-        let failed = run.steps.iter().filter(|step| step.state != StepState::Succeeded);
-        found.extend(failed.map(|step| {
-            let text = format!("step {} did not succeed: {}", step.name, step.message);
-            Difference::problem(Aspect::Services, text, "complete that step on the host")
-        }));
-        found.sort_by_key(|difference| (difference.severity, difference.aspect));
-    }
+    let failed = run.steps.iter().filter(|step| step.state != StepState::Succeeded);
+    found.extend(failed.map(|step| {
+        let text = format!("step {} did not succeed: {}", step.name, step.message);
+        Difference::problem(Aspect::Services, text, "complete that step on the host")
+    }));
+    found.sort_by_key(|difference| (difference.severity, difference.aspect));
     Ok(found)
 }
 
