@@ -128,7 +128,8 @@ fn a_day_of_deploys_is_recoverable() {
         site.tail(2)
     );
     assert!(copied <= size && cluster.snapshots(SOURCE).len() == 1);
-    let _ = world.restore_as("restored", &["--at", &time]).ok();
+    // The table without a key has the rows of its last copy.
+    let _ = world.restore_as("restored", &["--at", &time, "--accept-loss"]).ok();
     let keyed = |database| {
         contents(db, database)
             .lines()
