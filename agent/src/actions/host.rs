@@ -101,6 +101,7 @@ fn stop(mut consent: Consent) -> Result<String> {
     consent.progress.stage = Stage::Restoring;
     consent.progress.cleared.clear();
     consent.progress.begun.clear();
+    consent.progress.has_surroundings = false;
     services::stop(&mut consent, &[])?;
     // An abandoned run may have started servers.
     for (dir, kind) in std::mem::take(&mut consent.progress.servers) {

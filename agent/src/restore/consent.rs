@@ -58,6 +58,8 @@ pub(crate) struct Progress {
     /// The inventory of the lost host, if its snapshots have one.
     pub lost: Option<Box<Inventory>>,
     pub decisions: Decisions,
+    /// Whether this run has installed the inventory's units and crontabs.
+    pub has_surroundings: bool,
     /// Whether the services have had their turn, so that a backup would record the complete host.
     pub allows_backups: bool,
 }

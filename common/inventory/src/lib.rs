@@ -2,6 +2,8 @@
 //!
 //! Each backup stores the inventory in its root object. The JSON form of these types is a stored format.
 
+#![forbid(unsafe_code)]
+
 pub mod compare;
 pub mod firewall;
 pub mod roles;

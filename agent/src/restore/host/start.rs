@@ -27,6 +27,9 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
 const CRON_BOOT_MARKERS: [&str; 2] = ["/run/crond.reboot", "/run/cron.reboot"];
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Units that stay stopped, each with the paths that it lacks.
+type Held<'c> = BTreeMap<&'c String, Vec<&'c Path>>;
+
 /// The unit of each restored server, if it has one.
 fn server_units(consent: &Consent) -> BTreeMap<&PathBuf, Option<String>> {
     let servers = consent.progress.servers.iter();
@@ -35,7 +38,12 @@ fn server_units(consent: &Consent) -> BTreeMap<&PathBuf, Option<String>> {
 }
 
 pub(crate) fn databases(mut consent: Consent) -> Result<String> {
-    surroundings::complete(&consent)?;
+    // After a failed start, the administrator may have corrected one of the files that this installs.
+    if !consent.progress.has_surroundings {
+        surroundings::complete(&consent)?;
+        consent.progress.has_surroundings = true;
+        consent.save_progress()?;
+    }
     if has_systemd() {
         systemctl(&["daemon-reload"])?;
     }
@@ -73,8 +81,8 @@ pub(crate) fn databases(mut consent: Consent) -> Result<String> {
     Ok(format!("started {}", list(&started)))
 }
 
-/// The lost host's units that stay stopped, each with the paths that it lacks. `--service` overrides that.
-pub(crate) fn held(consent: &Consent) -> BTreeMap<&String, Vec<&Path>> {
+/// The lost host's units that stay stopped. `--service` overrides that.
+pub(crate) fn held(consent: &Consent) -> Held<'_> {
     let Some(lost) = consent.lost_services() else {
         return BTreeMap::new();
     };
@@ -125,60 +133,14 @@ pub(crate) fn services(consent: &Consent) -> Result<String> {
         surroundings::require_firewall(consent)?;
         let held = held(consent);
         gates::open(|unit| !held.keys().any(|name| *name == unit))?;
-        let stopped = consent.progress.stopped.iter();
-        let stopped = stopped.filter(|(_, dir)| !consent.progress.servers.contains_key(*dir));
-        let mut restarted = BTreeSet::from_iter(stopped.map(|(unit, _)| unit.clone()));
-        let mut enabled = wanted.clone();
         if let Some(lost) = consent.lost_services() {
-            let is_wanted = |unit: &&String| Role::of(unit).is_managed() && !held.contains_key(*unit);
             let keeps = |unit: &String| wanted.contains(unit) || servers.contains(unit);
             problems.extend(switch_off(consent, lost, &held, &keeps));
-            restarted.retain(|unit| !lost.units.is_switched_off(unit) && !lost.units.enabled.contains(unit));
-            restarted.retain(|unit| !held.contains_key(unit));
-            restarted.extend(lost.units.active.keys().filter(is_wanted).cloned());
-            enabled.extend(lost.units.enabled.iter().filter(is_wanted).cloned());
         }
-        restarted.retain(|unit| !servers.contains(unit) && exists(unit));
-        let present = units::read()?.0.enabled;
-        let is_manual = |unit: &&String| {
-            let was_active = consent
-                .lost_services()
-                .is_some_and(|lost| lost.units.active.contains_key(*unit));
-            was_active && Role::of(unit).is_managed()
-        };
-        for unit in present.difference(&enabled).filter(is_manual) {
-            problems.extend(
-                systemctl(&["disable", "--", unit])
-                    .err()
-                    .map(|error| error.to_string()),
-            );
-        }
-        for unit in enabled
-            .difference(&present)
-            .filter(|unit| wanted.contains(*unit) || exists(unit))
-        {
-            problems.extend(
-                systemctl(&["enable", "--", unit])
-                    .err()
-                    .map(|error| error.to_string()),
-            );
-        }
-        wanted.extend(restarted);
-        let (schedulers, others): (Vec<&String>, _) =
-            wanted.iter().partition(|unit| Role::of(unit) == Role::Scheduler);
-        let (early_jobs, late_jobs) = boot_jobs(consent, &others)?;
-        problems.extend(run_jobs(&early_jobs, held.is_empty()));
-        start_all(consent, &others);
-        await_ports(consent, &others)?;
-        problems.extend(run_jobs(&late_jobs, held.is_empty()));
-        if consent.lost_services().is_some() {
-            for marker in CRON_BOOT_MARKERS {
-                remove_file(Path::new(marker))?;
-            }
-        }
-        start_all(consent, &schedulers);
-        await_ports(consent, &schedulers)?;
-        problems.extend(unsteady(&wanted)?);
+        problems.extend(enable(consent, &held)?);
+        let restarted = restarted(consent, &held).into_iter();
+        wanted.extend(restarted.filter(|unit| !servers.contains(unit) && exists(unit)));
+        problems.extend(start_in_order(consent, &wanted, held.is_empty())?);
         gates::open(|_| true)?;
     } else if !wanted.is_empty() {
         problems.push(format!("this host has no systemd to start {}", list(&wanted)));
@@ -189,11 +151,73 @@ pub(crate) fn services(consent: &Consent) -> Result<String> {
     Err(fault::conflict(problems.join("; ")))
 }
 
+/// The lost host's active units, and the stopped ones that only this host has.
+fn restarted(consent: &Consent, held: &Held<'_>) -> BTreeSet<String> {
+    let stopped = consent.progress.stopped.iter();
+    let stopped = stopped.filter(|(_, dir)| !consent.progress.servers.contains_key(*dir));
+    let mut units = BTreeSet::from_iter(stopped.map(|(unit, _)| unit.clone()));
+    if let Some(lost) = consent.lost_services().map(|lost| &lost.units) {
+        units.retain(|unit| !lost.is_switched_off(unit) && !lost.enabled.contains(unit));
+        units.extend(
+            lost.active
+                .keys()
+                .filter(|unit| Role::of(unit).is_managed())
+                .cloned(),
+        );
+    }
+    units.retain(|unit| !held.contains_key(unit));
+    units
+}
+
+/// Enables the named units and those that the lost host had enabled, and disables those that it had started manually.
+/// Returns the failures.
+fn enable(consent: &Consent, held: &Held<'_>) -> Result<Vec<String>> {
+    let present = units::read()?.0.enabled;
+    let mut wanted = named(consent);
+    let mut manual = Vec::new();
+    if let Some(lost) = consent.lost_services().map(|lost| &lost.units) {
+        let is_managed = |unit: &&String| Role::of(unit).is_managed() && !held.contains_key(*unit);
+        let missing = lost.enabled.difference(&present).filter(is_managed);
+        wanted.extend(missing.filter(|unit| exists(unit)).cloned());
+        let is_manual = |unit: &&String| lost.active.contains_key(*unit) && !wanted.contains(*unit);
+        manual.extend(
+            present
+                .difference(&lost.enabled)
+                .filter(is_managed)
+                .filter(is_manual),
+        );
+    }
+    let disabled = manual.into_iter().map(|unit| ("disable", unit));
+    let commands = disabled.chain(wanted.difference(&present).map(|unit| ("enable", unit)));
+    let failures = commands.filter_map(|(verb, unit)| systemctl(&[verb, "--", unit]).err());
+    Ok(failures.map(|error| error.to_string()).collect())
+}
+
+/// Starts the services with the jobs of a boot around them, and then the schedulers. Returns the problems.
+fn start_in_order(consent: &Consent, units: &BTreeSet<String>, is_complete: bool) -> Result<Vec<String>> {
+    let (schedulers, services): (Vec<&String>, _) =
+        units.iter().partition(|unit| Role::of(unit) == Role::Scheduler);
+    let (early_jobs, late_jobs) = split_by_order(boot_jobs(consent)?, &services);
+    let mut problems = run_jobs(&early_jobs, is_complete);
+    start_all(consent, &services)?;
+    await_ports(consent, &services)?;
+    problems.extend(run_jobs(&late_jobs, is_complete));
+    if consent.lost_services().is_some() {
+        for marker in CRON_BOOT_MARKERS {
+            remove_file(Path::new(marker))?;
+        }
+    }
+    start_all(consent, &schedulers)?;
+    await_ports(consent, &schedulers)?;
+    problems.extend(unsteady(units)?);
+    Ok(problems)
+}
+
 /// Stops and disables the held units, and those that the lost host had switched off. Returns the failures.
 fn switch_off(
     consent: &Consent,
     lost: &Inventory,
-    held: &BTreeMap<&String, Vec<&Path>>,
+    held: &Held<'_>,
     keeps: &dyn Fn(&String) -> bool,
 ) -> Vec<String> {
     let present = match units::read() {
@@ -222,8 +246,8 @@ fn switch_off(
         .collect()
 }
 
-/// The administrator's units that run once at each boot: those that precede `services`, and those that follow one of them.
-fn boot_jobs(consent: &Consent, services: &[&String]) -> Result<(Vec<String>, Vec<String>)> {
+/// The administrator's units that run once at each boot.
+fn boot_jobs(consent: &Consent) -> Result<units::Table> {
     let lost = consent.lost_services().map(|lost| &lost.units);
     let inactive = lost.into_iter().flat_map(|lost| {
         lost.enabled
@@ -241,13 +265,16 @@ fn boot_jobs(consent: &Consent, services: &[&String]) -> Result<(Vec<String>, Ve
     // A unit that only a shutdown wants is not among the dependencies of a boot.
     let at_boot = systemctl(&["list-dependencies", "--plain", "--full", "multi-user.target"])?;
     jobs.retain(|name, _| at_boot.split_whitespace().any(|unit| unit == name));
+    Ok(jobs)
+}
+
+/// Returns the units that need not wait for any of `services`, and the others.
+fn split_by_order(units: units::Table, services: &[&String]) -> (Vec<String>, Vec<String>) {
     let is_early = |name: &String| {
-        !jobs[name]
-            .get("After")
-            .split(' ')
-            .any(|unit| services.iter().any(|service| *service == unit))
+        let mut predecessors = units[name].get("After").split(' ');
+        !predecessors.any(|unit| services.iter().any(|service| *service == unit))
     };
-    Ok(jobs.keys().cloned().partition(is_early))
+    units.keys().cloned().partition(is_early)
 }
 
 /// Returns the problems. Unless the host `is_complete`, a job could act on missing data.
@@ -264,27 +291,27 @@ fn run_jobs(jobs: &[String], is_complete: bool) -> Vec<String> {
 }
 
 /// systemd orders the jobs of one command. A running service is restarted, so that it reads the restored configuration.
-fn start_all(consent: &Consent, units: &[&String]) {
-    let has_no_process = |unit: &str| {
+fn start_all(consent: &Consent, units: &[&String]) -> Result<()> {
+    let has_process = |unit: &&String| {
         let active = consent
             .lost_services()
-            .and_then(|lost| lost.units.active.get(unit));
-        !unit.ends_with(".service") || active.is_some_and(|unit| unit.has_exited)
+            .and_then(|lost| lost.units.active.get(*unit));
+        unit.ends_with(".service") && active.is_none_or(|unit| !unit.has_exited)
     };
-    // A socket cannot start while its service is running.
-    let (sockets, others): (Vec<&str>, Vec<&str>) = units
-        .iter()
-        .map(|unit| unit.as_str())
-        .partition(|unit| unit.ends_with(".socket"));
-    let (started, restarted) = others.into_iter().partition(|unit| has_no_process(unit));
-    for (verb, units) in [("start", sockets), ("restart", restarted), ("start", started)] {
+    let (restarted, started): (Vec<&String>, _) = units.iter().copied().partition(has_process);
+    // Sockets are among the early units. One cannot start while its service is running.
+    let (early, late) = split_by_order(units::show(started.iter().map(|unit| unit.as_str()))?, &restarted);
+    let restarted = Vec::from_iter(restarted.into_iter().cloned());
+    for (verb, units) in [("start", early), ("restart", restarted), ("start", late)] {
+        let arguments = Vec::from_iter([verb, "--"].into_iter().chain(units.iter().map(String::as_str)));
         // `unsteady` reports each unit that has failed.
         if !units.is_empty()
-            && let Err(error) = systemctl(&[&[verb, "--"], &units[..]].concat())
+            && let Err(error) = systemctl(&arguments)
         {
             tracing::warn!(%error, "some units did not start");
         }
     }
+    Ok(())
 }
 
 /// Waits until these units have the ports that they had on the lost host, or have stopped.

@@ -346,8 +346,8 @@ impl Burst {
             && !(has_damage && self.exceeds_table(next.rows, tables))
     }
 
-    /// Whether a fast loop continues at the row where it stalled. On a busy server, its pace may then be irregular.
-    fn is_resumed_by(&self, next: &Shape) -> bool {
+    /// Whether a fast loop continues at the row that it had reached, after a stall or the application's transactions.
+    pub(super) fn is_resumed_by(&self, next: &Shape) -> bool {
         let is_fast_loop = next.rows < FEW_ROWS
             && self.advances >= TRANSACTIONS_MIN.max(self.count / SWEEP_SHARE)
             && self.pace().is_some_and(|pace| pace <= ROW_JITTER_MS);

@@ -127,7 +127,8 @@ impl Groups {
         // most recently active one.
         let rank = |group: &&Group| {
             let burst = group.burst.as_ref()?;
-            let is_elsewhere = shape.is_none_or(|shape| !burst.is_followed_by(shape));
+            let is_elsewhere =
+                shape.is_none_or(|shape| !burst.is_followed_by(shape) && !burst.is_resumed_by(shape));
             let is_unfinished = shape.is_none_or(|shape| !burst.is_finished_by(shape));
             Some((is_unfinished, is_elsewhere, std::cmp::Reverse(group.ended_at)))
         };

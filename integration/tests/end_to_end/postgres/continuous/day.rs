@@ -129,7 +129,9 @@ fn a_day_of_deploys_is_recoverable() {
     );
     assert!(copied <= size && cluster.snapshots(SOURCE).len() == 1);
     // The table without a key has the rows of its last copy.
-    let _ = world.restore_as("restored", &["--at", &time, "--accept-loss"]).ok();
+    let _ = world
+        .restore_as("restored", &["--at", &time, "--accept-loss"])
+        .ok();
     let keyed = |database| {
         contents(db, database)
             .lines()

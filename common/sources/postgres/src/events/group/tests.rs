@@ -252,6 +252,17 @@ fn a_loop_that_stalls_and_then_is_slower_is_one_incident() {
 }
 
 #[test]
+fn the_last_row_of_a_loop_does_not_join_an_earlier_update_of_its_neighbour() {
+    let mut script = vec!["0 update users 1 20".to_owned(), "120 update users 1 39".into()];
+    script.extend((1..=39).map(|row| format!("{} update users 1 {row}", if row == 1 { 120 } else { 1 })));
+    script.extend(["0 update users 1 7", "0 update users 1 40"].map(String::from));
+    let last = script.len() - 1;
+    script.extend(["120 update users 1 15", "120 update users 1 3"].map(String::from));
+    let script = Vec::from_iter(script.iter().map(String::as_str));
+    assert_eq!(incidents(&script), [Vec::from_iter(2..=last)]);
+}
+
+#[test]
 fn a_loop_that_becomes_faster_is_one_incident() {
     let lines = (1..=1500).map(|row| format!("{} delete a 1 {row}", if row < 1200 { 60 } else { 1 }));
     let lines = Vec::from_iter(lines);

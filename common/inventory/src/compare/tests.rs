@@ -1,0 +1,90 @@
+//! Tests the comparison of two hosts.
+
+use super::*;
+use crate::{ActiveUnit, Listener, firewall::Rules};
+
+fn host() -> Inventory {
+    let mut host = Inventory::default();
+    let unit = ActiveUnit {
+        needs: [("/srv/shop".into(), None)].into(),
+        ..ActiveUnit::default()
+    };
+    let listener = Listener {
+        reach: Reach::Loopback,
+        program: "shop".into(),
+        unit: Some("shop.service".into()),
+    };
+    host.units.active.insert("shop.service".into(), unit);
+    host.listeners.insert(8000, listener);
+    host.packages.requested = ["nginx".into(), "linux-image-amd64".into()].into();
+    host.network_names.insert("eth0".into());
+    host.firewall.rules = Rules::parse("", "*filter\n-A INPUT -i eth0 -j DROP\nCOMMIT\n", "");
+    let rules = ["passwordauthentication no".into(), ROOT_LOGINS[0].into()];
+    host.login_rules.insert(SSH_SETTINGS.into(), rules.into());
+    host
+}
+
+fn accepting(aspects: &[Aspect]) -> Decisions {
+    Decisions {
+        accept: aspects.iter().copied().collect(),
+        ..Decisions::default()
+    }
+}
+
+#[test]
+fn the_same_host_has_no_differences() {
+    assert_eq!(
+        differences(&host(), &host(), &Decisions::default(), &|_| true),
+        []
+    );
+}
+
+#[test]
+fn each_obstacle_needs_its_own_decision() {
+    let mut new = host();
+    new.network_names = ["ens3".into()].into();
+    new.packages.requested.clear();
+    new.login_rules
+        .insert(SSH_SETTINGS.into(), [ROOT_LOGINS[3].into()].into());
+    let found = obstacles(&host(), &new, &Decisions::default());
+    let aspects = Vec::from_iter(found.iter().map(|difference| difference.aspect));
+    assert_eq!(aspects, [Aspect::Firewall, Aspect::Logins, Aspect::Packages]);
+    assert!(found[1].text.ends_with(": passwordauthentication no"));
+    assert!(found[2].remedy.ends_with("--no-upgrade nginx"));
+    assert_eq!(obstacles(&host(), &new, &accepting(&aspects[..2])), found[2..]);
+}
+
+#[test]
+fn a_stopped_application_or_a_wider_port_cannot_be_accepted() {
+    let everything = accepting(&Aspect::ALL);
+    let mut stopped = host();
+    stopped.units.active.clear();
+    stopped.listeners.clear();
+    stopped.firewall.rules = Rules::default();
+    let found = differences(&host(), &stopped, &everything, &|_| false);
+    assert_eq!(
+        Vec::from_iter(found.iter().map(|found| found.severity)),
+        [Severity::Problem, Severity::Accepted]
+    );
+    assert_eq!(
+        found[0].text,
+        "shop.service is not running, and no restored source has /srv/shop"
+    );
+
+    let mut open = host();
+    open.listeners.get_mut(&8000).unwrap().reach = Reach::AllAddresses;
+    let found = differences(&host(), &open, &everything, &|_| true);
+    assert_eq!(
+        (found[0].aspect, found[0].severity, found.len()),
+        (Aspect::Firewall, Severity::Problem, 1)
+    );
+}
+
+#[test]
+fn without_an_inventory_every_aspect_needs_a_decision() {
+    assert_eq!(undecided(None, &accepting(&[Aspect::Logins])).len(), 4);
+    let mut lost = host();
+    assert_eq!(undecided(Some(&lost), &Decisions::default()), []);
+    lost.unread.insert(Aspect::Firewall);
+    assert_eq!(undecided(Some(&lost), &Decisions::default()), [Aspect::Firewall]);
+}
