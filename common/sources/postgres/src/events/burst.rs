@@ -56,7 +56,7 @@ pub(super) struct Shape {
     version: Option<Place>,
     /// The usual pause between the next transactions of this kind, if there are several.
     next_pace: Option<u64>,
-    /// The first rows of those transactions.
+    /// The origins of the first rows of those transactions.
     upcoming: Vec<Place>,
 }
 
@@ -215,7 +215,7 @@ impl Lookahead {
                 .clone()
                 .take(PAUSES_AHEAD)
                 .filter_map(|(_, next)| next.as_ref());
-            let upcoming = shapes.map(|next| next.places[0]).collect();
+            let upcoming = shapes.map(|next| next.origins[0]).collect();
             let mut previous = commit.at;
             let mut pauses = Vec::from_iter(
                 alike
@@ -254,7 +254,7 @@ pub(super) struct Burst {
     recent: VecDeque<(Place, Option<Place>)>,
     /// The number of transactions that began directly after one of those rows.
     advances: u64,
-    /// The last row of the latest such transaction.
+    /// The row that those transactions have reached, at its place before recent updates moved it.
     head: Option<Place>,
     /// The rows that any transaction has inserted into the table meanwhile.
     inserted: u64,
@@ -354,7 +354,7 @@ impl Burst {
         self.head.filter(|_| is_fast_loop).is_some_and(|head| {
             // The application's transactions may come first, and may have moved a row.
             let following = next.upcoming.iter().filter(|place| is_after(**place, head, 3));
-            is_after(next.places[0], head, 1) || following.count() > 1
+            is_after(next.origins[0], head, 1) || following.count() > 1
         })
     }
 
@@ -376,9 +376,10 @@ impl Burst {
         let first = next.places[0];
         // The versions of a frequently updated row also follow each other.
         let is_revisit = self.recent.iter().any(|(_, version)| *version == Some(first));
-        if !is_revisit && self.recent.iter().any(|(last, _)| is_after(first, *last, 1)) {
-            self.advances += 1;
-            self.head = Some(next.places[1]);
+        let is_advance = !is_revisit && self.recent.iter().any(|(last, _)| is_after(first, *last, 1));
+        self.advances += u64::from(is_advance);
+        if is_advance || self.head.is_some_and(|head| is_after(next.origins[0], head, 1)) {
+            self.head = Some(next.origins[1]);
         }
         self.recent.truncate(RECENT_MAX);
         self.recent.push_front((next.places[1], next.version));

@@ -253,9 +253,19 @@ fn a_loop_that_stalls_and_then_is_slower_is_one_incident() {
 
 #[test]
 fn the_last_row_of_a_loop_does_not_join_an_earlier_update_of_its_neighbour() {
-    let mut script = vec!["0 update users 1 20".to_owned(), "120 update users 1 39".into()];
-    script.extend((1..=39).map(|row| format!("{} update users 1 {row}", if row == 1 { 120 } else { 1 })));
-    script.extend(["0 update users 1 7", "0 update users 1 40"].map(String::from));
+    let mut script = vec![
+        "0 update users 1 20".to_owned(),
+        "120 update users 1 39 900".into(),
+    ];
+    script.extend((1..=38).map(|row| format!("{} update users 1 {row}", if row == 1 { 120 } else { 1 })));
+    script.extend(
+        [
+            "0 update users 1 900",
+            "0 update users 1 7",
+            "0 update users 1 40",
+        ]
+        .map(String::from),
+    );
     let last = script.len() - 1;
     script.extend(["120 update users 1 15", "120 update users 1 3"].map(String::from));
     let script = Vec::from_iter(script.iter().map(String::as_str));
