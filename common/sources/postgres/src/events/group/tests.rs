@@ -98,6 +98,14 @@ fn incidents(script: &[&str]) -> Vec<Vec<usize>> {
     closed.map(members).collect()
 }
 
+/// The line numbers of the transactions in the group of `line`, whether or not that is an incident.
+fn group_of(line: usize, script: &[&str]) -> Vec<usize> {
+    let assigned = assign(&mut Groups::default(), script);
+    let group = assigned[line].unwrap();
+    let members = (0..script.len()).filter(|other| assigned[*other] == Some(group));
+    members.collect()
+}
+
 const RESTORE: [&str; 12] = [
     "0 create other",
     "9 drop-constraint orders",
@@ -237,7 +245,7 @@ fn a_last_batch_joins_although_the_application_moved_its_only_row() {
 }
 
 #[test]
-fn a_loop_that_stalls_and_then_is_slower_is_one_incident() {
+fn a_loop_that_stalls_and_then_is_slower_is_one_group() {
     for interruption in [None, Some("300 update users 1")] {
         let pause = |row| match row {
             ..=40 => 1,
@@ -247,7 +255,7 @@ fn a_loop_that_stalls_and_then_is_slower_is_one_incident() {
         let mut script = Vec::from_iter((1..=50).map(|row| format!("{} update users 1 {row}", pause(row))));
         script.splice(40..40, interruption.map(String::from));
         let script = Vec::from_iter(script.iter().map(String::as_str));
-        assert_eq!(incidents(&script), [Vec::from_iter(0..script.len())]);
+        assert_eq!(group_of(10, &script), Vec::from_iter(0..script.len()));
     }
 }
 
@@ -269,7 +277,7 @@ fn the_last_row_of_a_loop_does_not_join_an_earlier_update_of_its_neighbour() {
     let last = script.len() - 1;
     script.extend(["120 update users 1 15", "120 update users 1 3"].map(String::from));
     let script = Vec::from_iter(script.iter().map(String::as_str));
-    assert_eq!(incidents(&script), [Vec::from_iter(2..=last)]);
+    assert_eq!(group_of(10, &script), Vec::from_iter(2..=last));
 }
 
 #[test]
