@@ -97,7 +97,7 @@ pub(crate) fn held(consent: &Consent) -> Held<'_> {
     {
         let mut lacks = lost.lacks_of(unit, is_restored);
         lacks.retain(|(path, wanted)| *wanted != Some(digest(path)));
-        // An empty database must not stand in for the real one without a decision about that server.
+        // An empty database must not replace the real one without a decision about that server.
         if decisions.accepts(Aspect::Services) && !lost.is_server_unit(unit) {
             lacks.clear();
         }
