@@ -127,7 +127,13 @@ ssh_from "$ADMITTED" true </dev/null || fail "the administrator is locked out"
 if ssh_from "$REFUSED" -o ConnectTimeout=2 true </dev/null; then fail "the firewall admits every address"; fi
 on_machine sshd -T | grep -x 'passwordauthentication no' || fail "the SSH server accepts passwords"
 on_machine systemctl is-active memcached || fail "the missing package's service does not run"
+exits_with 3 "^DIFFERS: archive.service .*/var/lib/archive" web1 --yes
 complete_archive "$(jq -r '.differences[0].remedy' "$dir/report.json")"
+exits_with 0 "is recovered and protected" web1 --yes
+on_machine systemctl stop wiki
+exits_with 3 "^DIFFERS: wiki.service is not running; " web1 --yes
+on_machine systemctl start wiki
+await "the wiki" prints current page "$WIKI"
 
 echo "+ the administrator accepts the differences"
 destroy

@@ -78,7 +78,8 @@ echo "+ under its name"
 destroy app1
 recover app1
 verify
-exits_with 11 "still connected" app1 --yes
+exits_with 0 "This restores nothing" app1 --yes
+exits_with 11 "still connected" app1 --accept mounts --yes
 
 echo "+ under another name"
 destroy app1

@@ -46,6 +46,7 @@ recover() {
 
     begin "$@"
     run_printed_installation
+    if on_machine systemctl is-active nginx redis-server memcached; then fail "the installation has started a server"; fi
     run_printed_join on_machine
     ends_with 0 "is recovered and protected"
 
@@ -66,6 +67,7 @@ verify() {
 
     prints "$1/invoices" on_machine cat /var/lib/holdfast-agent/hook-output || fail "the hook did not run"
     await "protection" ctl status --check
+    if ctl events "$1/redis" | grep -w rollback; then fail "the recovery counts as a rollback"; fi
 }
 
 # event_of SOURCE KIND

@@ -44,9 +44,15 @@ pub(super) async fn for_backup(
     let outcome = tokio::time::timeout(TIMEOUT, current)
         .await
         .unwrap_or_else(|_| Err(timed_out()));
-    outcome
+    let mut inventory = outcome
         .inspect_err(|error| tracing::warn!(%error, "the backup has no inventory of this host"))
-        .ok()?
+        .ok()??;
+    for (followed, standbys) in context.state.followers.standbys() {
+        if followed.agent == source.agent {
+            inventory.standbys.insert(followed.source.to_string(), standbys);
+        }
+    }
+    Some(inventory)
 }
 
 /// Reads the inventory on a thread that does not delay the exit of this process if a file system hangs.

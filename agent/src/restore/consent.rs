@@ -60,6 +60,8 @@ pub(crate) struct Progress {
     pub decisions: Decisions,
     /// Whether this run has installed the inventory's units and crontabs.
     pub has_surroundings: bool,
+    /// The failures of `systemd-tmpfiles` and of the firewall's units, which the start of the services reports.
+    pub failures: Vec<String>,
     /// Whether the services have had their turn, so that a backup would record the complete host.
     pub allows_backups: bool,
 }

@@ -123,6 +123,12 @@ impl FollowerContext {
                 .as_ref()
                 .is_none_or(|last| last.observed_at <= node.observed_at)
         {
+            // A standby is most likely to be promoted while its primary is down, so it still counts then.
+            if node.role != holdfast_proto::node_role::DOWN {
+                self.state
+                    .followers
+                    .set_standbys(self.source.clone(), node.standbys.clone());
+            }
             *last = Some(node);
         }
     }

@@ -250,6 +250,11 @@ tokio::task_local! {
     pub static RECOVERED_DIRS: Vec<std::path::PathBuf>;
 }
 
+/// Whether the current task restores a data directory for the recovery of a lost host.
+pub fn is_host_recovery() -> bool {
+    RECOVERED_DIRS.try_with(|_| ()).is_ok()
+}
+
 /// The directories on this host that restores may write to.
 pub fn allowed_targets(context: &JobContext) -> AllowedTargets {
     let recovered = RECOVERED_DIRS.try_with(Vec::clone).unwrap_or_default();

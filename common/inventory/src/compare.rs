@@ -66,11 +66,14 @@ impl Difference {
     }
 }
 
-/// Why a database must not be started without a decision. `own` is the inventory of its own snapshot.
-pub fn standbys(own: Option<&Inventory>) -> Option<Difference> {
+/// Why a database must not be started without a decision. `own` is the inventory of its own snapshot, and `newest` that of
+/// its host.
+pub fn standbys(source: &str, own: Option<&Inventory>, newest: Option<&Inventory>) -> Option<Difference> {
     let Some(replicas) = own.and_then(|own| own.replicas.as_ref()) else {
         return Some(unknown(Aspect::Standbys));
     };
+    let later = newest.and_then(|newest| newest.standbys.get(source));
+    let replicas = later.filter(|_| replicas.is_empty()).unwrap_or(replicas);
     let text = format!("its standby may have been promoted ({})", list(replicas));
     (!replicas.is_empty()).then(|| Difference::problem(Aspect::Standbys, text, "check that it has not"))
 }
@@ -136,8 +139,13 @@ pub fn install_command(lost: &Inventory, new: Option<&Inventory>) -> Option<Stri
     let none = Packages::default();
     let present = new.map_or(&none, |new| &new.packages);
     let wanted = &lost.packages;
+    let mut packages = words(missing_packages(lost, new));
+    if wanted.format == PackageFormat::Deb && !packages.is_empty() {
+        packages += " && systemctl daemon-reload";
+    }
     let program = match wanted.format {
-        PackageFormat::Deb => "apt-get update && apt-get install -y --no-upgrade",
+        // Debian's packages start their servers. With this variable, `systemctl` ignores that, and also their reloads.
+        PackageFormat::Deb => "apt-get update && SYSTEMD_OFFLINE=1 apt-get install -y --no-upgrade",
         PackageFormat::Rpm => "dnf install -y",
     };
     let mut commands = vec![
@@ -145,7 +153,7 @@ pub fn install_command(lost: &Inventory, new: Option<&Inventory>) -> Option<Stri
             "dnf module enable -y",
             words(wanted.streams.difference(&present.streams)),
         ),
-        (program, words(missing_packages(lost, new))),
+        (program, packages),
         (
             "setsebool -P",
             words(wanted.booleans.difference(&present.booleans)),
@@ -323,24 +331,13 @@ fn accounts(lost: &Inventory, new: &Inventory) -> Vec<Difference> {
             remedy,
         ));
     }
-    for (name, group) in &lost.groups {
-        let is_member = |user: &&String| {
-            new.groups
-                .get(name)
-                .is_some_and(|group| group.members.contains(*user))
-        };
-        for user in group
-            .members
-            .iter()
-            .filter(|user| lost.users.contains_key(*user) && !is_member(user))
-        {
-            let remedy = format!("run there: usermod -aG {}", words([name, user]));
-            found.push(Difference::problem(
-                Aspect::Logins,
-                format!("{user} is not in the group {name}"),
-                remedy,
-            ));
-        }
+    for (group, user) in lost.memberships_missing_from(&new.groups) {
+        let remedy = format!("run there: usermod -aG {}", words([group, user]));
+        found.push(Difference::problem(
+            Aspect::Logins,
+            format!("{user} is not in the group {group}"),
+            remedy,
+        ));
     }
     found
 }

@@ -58,6 +58,8 @@ pub struct Inventory {
     pub agent: AgentSettings,
     /// The standbys or replicas of the snapshot's own server. `None` if they are unknown, or if it has no server.
     pub replicas: Option<Vec<String>>,
+    /// The connected standbys of the host's streamed servers, by the name of the source.
+    pub standbys: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,6 +270,22 @@ impl Inventory {
 
     pub fn is_server_unit(&self, unit: &str) -> bool {
         (self.servers.iter()).any(|server| server.unit.as_deref() == Some(unit))
+    }
+
+    /// The memberships of this host's users that `present` lacks, as group and user.
+    pub fn memberships_missing_from(&self, present: &BTreeMap<String, Group>) -> Vec<(&String, &String)> {
+        let mut missing = Vec::new();
+        for (name, group) in &self.groups {
+            for user in &group.members {
+                let is_member = present
+                    .get(name)
+                    .is_some_and(|group| group.members.contains(user));
+                if self.users.contains_key(user) && !is_member {
+                    missing.push((name, user));
+                }
+            }
+        }
+        missing
     }
 
     /// The paths that a unit needs, and that `is_restored` rejects.

@@ -17,7 +17,14 @@ use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
 /// Pairs of a phrase in an agent's message that mentions a `holdfastctl restore` option, and its replacement, which
 /// names the equivalent key of a plan.
-const OPTION_REPLACEMENTS: [(&str, &str); 12] = [
+const OPTION_REPLACEMENTS: [(&str, &str); 15] = [
+    // The command that runs the plan explains how to repeat a step.
+    (", start it again with --in-place", ""),
+    (", and repeat the restore with --in-place to resume", ""),
+    (
+        "run the same command with --in-place to resume",
+        "repeat the step",
+    ),
     (
         "use --in-place to restore over the existing files or resume an interrupted restore",
         "set `in_place: true` (to resume a failed step, retry it with --in-place)",
@@ -201,5 +208,30 @@ fn record_preflight_findings(run: &mut Run, jobs: &[Job], agent: &Name) {
             reported_by: Some(agent.clone()),
             ..Finding::new(&subject, &problem, &remedy, is_blocking)
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_step_does_not_advise_the_options_of_restore() {
+        for (text, expected) in [
+            (
+                "it is in the target, start it again with --in-place",
+                "it is in the target",
+            ),
+            (
+                "check the log, and repeat the restore with --in-place to resume",
+                "check the log",
+            ),
+            (
+                "interrupted; run the same command with --in-place to resume",
+                "interrupted; repeat the step",
+            ),
+        ] {
+            assert_eq!(in_plan_terms(text), expected);
+        }
     }
 }

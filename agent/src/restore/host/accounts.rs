@@ -49,19 +49,8 @@ pub(super) fn create(lost: &Inventory) -> Result<()> {
         tools::run("useradd", &[&options[..], &["--", name]].concat())?;
     }
 
-    for (name, group) in &lost.groups {
-        let is_member = |user: &&String| {
-            groups
-                .get(name)
-                .is_some_and(|group| group.members.contains(*user))
-        };
-        for user in group
-            .members
-            .iter()
-            .filter(|user| lost.users.contains_key(*user) && !is_member(user))
-        {
-            tools::run("usermod", &["--append", "--groups", name, "--", user])?;
-        }
+    for (group, user) in lost.memberships_missing_from(&groups) {
+        tools::run("usermod", &["--append", "--groups", group, "--", user])?;
     }
     Ok(())
 }

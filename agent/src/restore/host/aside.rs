@@ -36,9 +36,11 @@ fn content(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Checks that the paths can be cleared. Returns the approximate size of their content, up to [`COPIED_MAX`] for each.
 pub(super) fn check(consent: &Consent, layout: &Layout, paths: &[PathBuf]) -> Result<u64> {
-    let (mut total, mut copied) = (0, 0);
+    let mut total = 0;
+    let mut copied = 0;
     for path in paths {
-        let (mut size, mut pending) = (0_u64, content(path).map_err(fault::io_at("list", path))?);
+        let mut size = 0_u64;
+        let mut pending = content(path).map_err(fault::io_at("list", path))?;
         while let Some(entry) = pending.pop().filter(|_| size <= COPIED_MAX) {
             // A service of the new installation may still be running, and remove its files.
             let Ok(metadata) = entry.symlink_metadata() else {

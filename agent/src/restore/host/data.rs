@@ -39,16 +39,19 @@ impl Preparation {
             cleared.extend(tablespaces.into_iter().map(|tablespace| tablespace.dir));
             kind = Some(holdfast_driver_postgres::KIND.into());
         }
-        let (kind, mut settings) = (kind.unwrap_or_default(), Settings::default());
+        let kind = kind.unwrap_or_default();
+        let mut settings = Settings::default();
         if let Some(server) = server_of(&kind) {
             let own = holdfast_inventory::Inventory::of(snapshot.root());
-            let standbys = compare::standbys(own.as_ref());
+            let source = snapshot.root().clear.source.source.as_str();
+            let standbys = compare::standbys(source, own.as_ref(), consent.progress.lost.as_deref());
             if let Some(standbys) = standbys.filter(|_| !consent.progress.decisions.accepts(Aspect::Standbys))
             {
                 return Err(fault::conflict(surroundings::with_decision(&standbys)));
             }
             cleared.extend(separate_dir(consent, dir).map(PathBuf::from));
-            let (owned, restored) = (snapshot.clone(), consent.progress.cleared.clone());
+            let owned = snapshot.clone();
+            let restored = consent.progress.cleared.clone();
             let is_restored = move |path: &Path| path.ancestors().any(|part| restored.contains(part));
             let reading = snapshot
                 .reader()

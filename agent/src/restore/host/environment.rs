@@ -2,7 +2,10 @@
 
 use super::{
     aside,
-    inventory::environment::{self, HOSTS_FILE, LOG_DIR, TIME_ZONE_LINK},
+    inventory::{
+        environment::{self, HOSTS_FILE, LOG_DIR, TIME_ZONE_LINK},
+        files::TMPFILES_DIR,
+    },
     tools,
 };
 use crate::restore::consent::Consent;
@@ -68,9 +71,24 @@ pub(super) fn restore(consent: &Consent, lost: &Inventory) -> Result<()> {
             )?;
         }
     }
-    // It also fails for entries that do not concern the application. A missing directory shows when its service starts.
-    if let Err(error) = tools::run("systemd-tmpfiles", &["--create"]) {
-        tracing::warn!(%error, "some temporary directories were not created");
-    }
     Ok(())
+}
+
+/// Runs `systemd-tmpfiles`, and fails if it cannot create the entries of the lost host.
+pub(super) fn create_temporary_files(lost: &Inventory) -> Result<()> {
+    let Err(error) = tools::run("systemd-tmpfiles", &["--create"]) else {
+        return Ok(());
+    };
+    // It also fails for the new host's own entries, which are no difference between the hosts.
+    tracing::warn!(%error, "some temporary directories were not created");
+    let is_entry = |path: &&Path| {
+        path.parent() == Some(Path::new(TMPFILES_DIR))
+            && path.extension().is_some_and(|suffix| suffix == "conf")
+    };
+    let paths = lost.files.iter().map(|file| file.path.as_path());
+    let entries = Vec::from_iter(paths.filter(is_entry).filter_map(Path::to_str));
+    if entries.is_empty() {
+        return Ok(());
+    }
+    tools::run("systemd-tmpfiles", &[&["--create"], &entries[..]].concat()).map(drop)
 }

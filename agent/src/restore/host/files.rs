@@ -37,7 +37,9 @@ pub(crate) struct Selection {
 
 impl Selection {
     pub async fn of(snapshot: &Snapshot, consent: &Consent) -> Result<Self> {
-        let (layout, mut this, mut pending) = (Layout::read(consent)?, Self::default(), Vec::new());
+        let layout = Layout::read(consent)?;
+        let mut this = Self::default();
+        let mut pending = Vec::new();
         for tree in &snapshot.root().sealed.trees {
             let root = Path::new(OsStr::from_bytes(&tree.path));
             if layout.treatment(root) != Treatment::Keep {
@@ -115,7 +117,9 @@ impl Selection {
     /// Fails if the owner of an application's directory has no account. Returns a warning about other such owners.
     /// The accounts of `lost` count as present.
     fn check_accounts(&self, snapshot: &Snapshot, lost: Option<&Inventory>) -> Result<Option<String>> {
-        let (sealed, mut missing, mut is_required) = (&snapshot.root().sealed, Vec::new(), false);
+        let sealed = &snapshot.root().sealed;
+        let mut missing = Vec::new();
+        let mut is_required = false;
         // `/etc` has leftovers of packages that the application does not need.
         let outside_etc = self
             .replaced
@@ -159,7 +163,8 @@ impl Selection {
         snapshot: &Snapshot,
     ) -> Result<Vec<String>> {
         let accounts = self.check_accounts(snapshot, consent.progress.lost.as_deref())?;
-        let (owned, paths) = (consent.clone(), self.paths());
+        let owned = consent.clone();
+        let paths = self.paths();
         let size = blocking(move || aside::check(&owned, &Layout::read(&owned)?, &paths)).await?;
         let report = self
             .restore(context, snapshot, &consent.state_dir.join(ABSENT_DIR), true)
@@ -180,11 +185,9 @@ impl Selection {
     /// Restores the owners and modes of the merged directories, which a restore of selected paths leaves unchanged.
     fn finish_merged(&self, snapshot: &Snapshot) -> Result<()> {
         let read = |file| Accounts::read(file).map_err(fault::io_at("read", Path::new(file)));
-        let (sealed, users, groups) = (
-            &snapshot.root().sealed,
-            read(Accounts::USERS)?,
-            read(Accounts::GROUPS)?,
-        );
+        let sealed = &snapshot.root().sealed;
+        let users = read(Accounts::USERS)?;
+        let groups = read(Accounts::GROUPS)?;
         for (path, entry) in &self.merged {
             let uid = sealed
                 .users

@@ -188,7 +188,8 @@ fn load(rules: &Rules) -> Result<()> {
 }
 
 /// Enables the lost host's firewall, whose files must have been installed, and runs `systemctl VERB` for its units.
-pub(super) fn start(lost: &Inventory, verb: &str) -> Result<()> {
+/// Returns the failures of those units, provided that the recorded rules are in force without them.
+pub(super) fn start(lost: &Inventory, verb: &str) -> Result<Vec<String>> {
     let earlier = network::rules()?;
     let is_firewall = |unit: &&String| Role::of(unit) == Role::Firewall;
     let enabled = lost.units.enabled.iter().filter(is_firewall);
@@ -201,18 +202,22 @@ pub(super) fn start(lost: &Inventory, verb: &str) -> Result<()> {
         .map(|unit| ("disable", unit))
         .chain(enabled.map(|unit| ("enable", unit)))
         .chain(active.map(|unit| (verb, unit)));
-    for (verb, unit) in commands {
-        // The configuration may include a file that is not restored yet. The recorded rules do not depend on it.
-        if let Err(error) = systemctl(&[verb, "--", unit]) {
-            tracing::warn!(%error, "a unit of the firewall was not started");
-        }
-    }
+    let errors = commands.filter_map(|(verb, unit)| systemctl(&[verb, "--", unit]).err());
+    let failures = Vec::from_iter(errors.map(|error| error.to_string()));
     if lost.units.active.contains_key(FIREWALLD) {
         // The unit is active before its rules are loaded. This waits for them.
         let _ = tools::run("firewall-cmd", &["--state"]);
     }
     // The configuration may differ from the rules that were in force, and only those have been tried.
-    load(&network::rules()?.changes_to(&lost.firewall.rules, &earlier))
+    let rules = &lost.firewall.rules;
+    load(&network::rules()?.changes_to(rules, &earlier))?;
+    if failures.is_empty() || rules.lines().is_subset(&network::rules()?.lines()) {
+        return Ok(failures);
+    }
+    Err(fault::conflict(format!(
+        "the lost host's firewall is not in force, so no server is started: {}",
+        failures.join("; ")
+    )))
 }
 
 /// Loads the rules if any of them is not in force, for example after a restart of the host.

@@ -2,7 +2,7 @@
 
 use super::{
     gates,
-    inventory::{network, units},
+    inventory::{files::expand, network, units},
     layout::{Layout, Treatment},
     tools::{has_systemd, processes, systemctl, unit_of},
 };
@@ -18,6 +18,8 @@ use std::{
 
 /// The port of a local name server, through which the agent may find the controllers.
 const DNS_PORT: u16 = 53;
+/// The links with which generators enable units.
+const GENERATED_LINKS: &str = "/run/systemd/generator/*.wants/*";
 
 /// A process that uses one of the paths.
 struct User {
@@ -55,7 +57,8 @@ fn examine(pid: u32, is_affected: impl Fn(&Path) -> bool) -> Option<User> {
 
 /// The units to stop, each with its working directory if it uses the paths of the recovery. Fails if another process has one of the files open.
 pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
-    let (layout, scope) = (Layout::read(consent)?, &consent.scope);
+    let layout = Layout::read(consent)?;
+    let scope = &consent.scope;
     let is_affected = |path: &Path| {
         scope.data.iter().any(|dir| path.starts_with(dir))
             || (scope.files.iter().any(|root| path.starts_with(root))
@@ -70,7 +73,10 @@ pub(crate) fn find(consent: &Consent) -> Result<BTreeMap<String, PathBuf>> {
     let mut units =
         BTreeMap::from_iter(daemons.filter_map(|user| Some((user.unit.clone()?, user.working_dir.clone()))));
     if has_systemd() {
-        for unit in exposed_units(consent)? {
+        for unit in exposed_units(consent)?
+            .into_iter()
+            .chain(default_instances(consent))
+        {
             units.entry(unit).or_default();
         }
     }
@@ -121,6 +127,20 @@ fn exposed_units(consent: &Consent) -> Result<Vec<String>> {
         .chain(listening)
         .filter(|unit| Some(unit) != name_server.as_ref())
         .collect())
+}
+
+/// The instances that a generator enables only on this host, such as Debian's default PostgreSQL cluster. Even if one is not
+/// running, it would start with its parent unit.
+fn default_instances(consent: &Consent) -> Vec<String> {
+    let Some(lost) = consent.lost_services() else {
+        return Vec::new();
+    };
+    let links = expand(GENERATED_LINKS);
+    let names = links.iter().filter_map(|link| link.file_name()?.to_str());
+    names
+        .filter(|unit| unit.contains('@') && lost.units.is_switched_off(unit) && exists(unit))
+        .map(String::from)
+        .collect()
 }
 
 /// Keeps the stopped units and those of the lost host from starting.

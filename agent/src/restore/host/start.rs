@@ -2,7 +2,7 @@
 
 use super::{
     data::{self, server_of},
-    firewall, gates,
+    environment, firewall, gates,
     inventory::{files::digest, network, units},
     services::{self, exists, full_name, list},
     surroundings,
@@ -47,10 +47,17 @@ pub(crate) fn databases(mut consent: Consent) -> Result<String> {
     if has_systemd() {
         systemctl(&["daemon-reload"])?;
     }
+    let mut failures = Vec::new();
+    if let Some(lost) = &consent.progress.lost
+        && let Err(error) = environment::create_temporary_files(lost)
+    {
+        failures.push(error.to_string());
+    }
     // A unit of the firewall may have failed for lack of a file that is restored by now.
     if let Some(lost) = consent.firewall_to_restore() {
-        firewall::start(lost, "start")?;
+        failures.extend(firewall::start(lost, "start")?);
     }
+    consent.progress.failures = failures;
     let mut started = Vec::new();
     for (dir, unit) in server_units(&consent) {
         let kind = &consent.progress.servers[dir];
@@ -121,7 +128,8 @@ fn named(consent: &Consent) -> BTreeSet<String> {
 pub(crate) fn services(consent: &Consent) -> Result<String> {
     let servers = server_units(consent);
     let unserved = servers.iter().filter(|(_, unit)| unit.is_none());
-    let mut problems = Vec::from_iter(unserved.map(|(dir, _)| {
+    let mut problems = consent.progress.failures.clone();
+    problems.extend(unserved.map(|(dir, _)| {
         format!(
             "the server in {} runs without a service, so it does not start at boot",
             dir.display()

@@ -82,6 +82,7 @@ pub(crate) fn prepare(consent: &Consent) -> Result<()> {
     }
     if let Some(lost) = consent.firewall_to_restore() {
         install(consent, &lost.firewall.files)?;
+        // A unit may fail for lack of a file that is not restored yet. It is started again before the databases.
         firewall::start(lost, "restart")?;
     }
     Ok(())

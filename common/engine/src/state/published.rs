@@ -6,20 +6,32 @@ use std::{any::Any, collections::BTreeMap, sync::Arc};
 
 /// At most one value per source. Its type is defined by the source kind.
 #[derive(Default)]
-pub struct Published(Mutex<BTreeMap<SourceRef, Arc<dyn Any + Send + Sync>>>);
+pub struct Published {
+    values: Mutex<BTreeMap<SourceRef, Arc<dyn Any + Send + Sync>>>,
+    /// The standbys that were last connected to each source's server.
+    standbys: Mutex<BTreeMap<SourceRef, Vec<String>>>,
+}
 
 impl Published {
     /// The value of the source's follower, if that is running in this agent and has published one of this type.
     pub fn get<T: Any + Send + Sync>(&self, source: &SourceRef) -> Option<Arc<T>> {
-        let value = self.0.lock().get(source).cloned()?;
+        let value = self.values.lock().get(source).cloned()?;
         value.downcast().ok()
     }
 
     pub fn insert(&self, source: SourceRef, value: Arc<dyn Any + Send + Sync>) {
-        self.0.lock().insert(source, value);
+        self.values.lock().insert(source, value);
     }
 
     pub fn remove(&self, source: &SourceRef) {
-        self.0.lock().remove(source);
+        self.values.lock().remove(source);
+    }
+
+    pub fn standbys(&self) -> BTreeMap<SourceRef, Vec<String>> {
+        self.standbys.lock().clone()
+    }
+
+    pub fn set_standbys(&self, source: SourceRef, standbys: Vec<String>) {
+        self.standbys.lock().insert(source, standbys);
     }
 }

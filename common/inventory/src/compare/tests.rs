@@ -1,7 +1,7 @@
 //! Tests the comparison of two hosts.
 
 use super::*;
-use crate::{ActiveUnit, Listener, firewall::Rules};
+use crate::{ActiveUnit, Group, Listener, User, firewall::Rules};
 
 fn host() -> Inventory {
     let mut host = Inventory::default();
@@ -50,7 +50,10 @@ fn each_obstacle_needs_its_own_decision() {
     let aspects = Vec::from_iter(found.iter().map(|difference| difference.aspect));
     assert_eq!(aspects, [Aspect::Firewall, Aspect::Logins, Aspect::Packages]);
     assert!(found[1].text.ends_with(": passwordauthentication no"));
-    assert!(found[2].remedy.ends_with("--no-upgrade nginx"));
+    assert_eq!(
+        found[2].remedy,
+        "run there: apt-get update && SYSTEMD_OFFLINE=1 apt-get install -y --no-upgrade nginx && systemctl daemon-reload"
+    );
     assert_eq!(obstacles(&host(), &new, &accepting(&aspects[..2])), found[2..]);
 }
 
@@ -78,6 +81,34 @@ fn a_stopped_application_or_a_wider_port_cannot_be_accepted() {
         (found[0].aspect, found[0].severity, found.len()),
         (Aspect::Firewall, Severity::Problem, 1)
     );
+}
+
+#[test]
+fn a_standby_counts_if_any_later_backup_of_the_host_has_seen_it() {
+    let mut own = host();
+    own.replicas = Some(Vec::new());
+    let mut newest = host();
+    newest.standbys.insert("postgres".into(), vec!["db2".into()]);
+    assert_eq!(standbys("postgres", Some(&own), Some(&own)), None);
+    assert_eq!(standbys("other", Some(&own), Some(&newest)), None);
+    let found = standbys("postgres", Some(&own), Some(&newest)).unwrap();
+    assert_eq!(found.text, "its standby may have been promoted (db2)");
+}
+
+#[test]
+fn only_the_memberships_of_local_users_can_be_missing() {
+    let mut lost = host();
+    lost.users = ["ann", "bob"].map(|name| (name.into(), User::default())).into();
+    let group = |members: &[&str]| Group {
+        id: 50,
+        members: members.iter().map(ToString::to_string).collect(),
+    };
+    let mut new = lost.clone();
+    lost.groups
+        .insert("staff".into(), group(&["ann", "bob", "remote"]));
+    new.groups.insert("staff".into(), group(&["ann"]));
+    let remedies = Vec::from_iter(accounts(&lost, &new).into_iter().map(|found| found.remedy));
+    assert_eq!(remedies, ["run there: usermod -aG staff bob"]);
 }
 
 #[test]

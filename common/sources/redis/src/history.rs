@@ -37,6 +37,14 @@ impl Rollback {
     }
 }
 
+/// The data that the recovery of a lost host has given to a server. That server has forgotten its ID and offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveredData {
+    /// The data has all writes before this position.
+    pub position: StreamPosition,
+    pub keys: u64,
+}
+
 /// The replication ID history of a Redis stream, stored as the stream's cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
@@ -140,6 +148,14 @@ impl History {
             keys_before: self.keys,
             keys_after: primary.keys(),
         })
+    }
+
+    /// Whether `primary` has all writes of this stream, because it has loaded `recovered`.
+    pub fn is_recovered_in(&self, primary: &Info, recovered: &RecoveredData) -> bool {
+        let expired = primary.number("rdb_last_load_keys_expired");
+        recovered.position.stream == self.stream
+            && recovered.position.offset >= self.written_until
+            && !lacks_most(primary.keys().saturating_add(expired), recovered.keys)
     }
 
     /// The offset up to which a server that has reached `offset` under `id` shares this history; `None` for an unknown ID.
@@ -261,6 +277,27 @@ mod tests {
                     .is_some(),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn a_recovered_server_must_have_the_last_write_of_the_stream() {
+        let mut history = History::begin(None, 7, "id", 100);
+        history.record_write(300);
+        for (stream, offset, info, expected) in [
+            (7, 300, "db0:keys=10", true),
+            (7, 300, "rdb_last_load_keys_expired:10", true),
+            (7, 299, "db0:keys=10", false),
+            (6, 300, "db0:keys=10", false),
+            (7, 300, "db0:keys=4", false),
+        ] {
+            let position = StreamPosition {
+                stream: StreamId(stream),
+                offset,
+            };
+            let recovered = RecoveredData { position, keys: 10 };
+            let is_recovered = history.is_recovered_in(&Info::parse(info), &recovered);
+            assert_eq!(is_recovered, expected, "{stream} {offset} {info}");
         }
     }
 

@@ -48,6 +48,17 @@ async fn running_scheduled_backup(cluster: &Cluster, source: &SourceRef) -> Resu
 }
 
 pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, format: Format) -> Result<()> {
+    let job = start(cluster, target, wait).await?;
+    if wait {
+        let finished = job::follow(cluster, job).await?;
+        run_notes::print(cluster, &finished).await;
+        return job::finish(finished, format);
+    }
+    job::report_started(job, format)
+}
+
+/// Requests a backup. With `wait`, it first waits for a scheduled one that is running.
+pub(crate) async fn start(cluster: &Cluster, target: &BackupTarget, wait: bool) -> Result<JobId> {
     let BackupTarget { source, agent } = target;
     let request = v1::RunBackupRequest {
         request_id: request_id(),
@@ -82,10 +93,5 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
     if agent.is_none() && !response.agent.is_empty() && response.agent != source.agent.as_str() {
         message!("note: member {} is backing up {source}", response.agent);
     }
-    if wait {
-        let finished = job::follow(cluster, job).await?;
-        run_notes::print(cluster, &finished).await;
-        return job::finish(finished, format);
-    }
-    job::report_started(job, format)
+    Ok(job)
 }

@@ -17,7 +17,7 @@ row! {
         vault_name: String,
         incarnation: u32,
         version: Option<String>,
-        joined_at: Option<String>,
+        pub(crate) joined_at: Option<String>,
         last_seen_at: Option<String>,
         allow: Vec<String>,
         may_protect: bool,

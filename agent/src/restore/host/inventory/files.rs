@@ -23,7 +23,7 @@ const CRON_SCRIPTS: [&str; 4] = [
     "/etc/cron.weekly",
     "/etc/cron.monthly",
 ];
-const TMPFILES_DIR: &str = "/etc/tmpfiles.d";
+pub(in crate::restore::host) const TMPFILES_DIR: &str = "/etc/tmpfiles.d";
 /// The queues of `at`, whose jobs must not run a second time.
 const AT_QUEUES: [&str; 2] = ["/var/spool/cron/atjobs", "/var/spool/cron/atspool"];
 /// Maximum size of a file that an inventory contains, and of the part of a file that a digest covers.

@@ -1,12 +1,13 @@
 //! The jobs of an agent.
 
-use crate::{Driver, config::SECTIONS, restore, source};
+use crate::{Driver, config::SECTIONS, recovery_record, restore, source};
 use async_trait::async_trait;
 use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, SourceRef};
 use holdfast_engine::{
     config::{AnyTable, Config},
     driver::{AgentDriver, AgentUndoer, DrillTarget, RestoreRequest},
     job_context::JobContext,
+    restore_job::is_host_recovery,
     sources::{SourceKind, Work, parse},
 };
 use holdfast_proto::v1::DrillRestoreWork;
@@ -30,6 +31,11 @@ impl AgentDriver for Driver {
         let mut restorer =
             source::restorer(&request.context.config, request.server, parse(request.options)?)?;
         restorer.streams = request.streams;
+        if is_host_recovery() {
+            let original = &request.snapshot.root().clear.source;
+            restorer.recovery_record =
+                Some(recovery_record::path(&request.context.config.state_dir, original));
+        }
         Ok(Some(Box::new(restorer)))
     }
 

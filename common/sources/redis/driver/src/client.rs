@@ -62,6 +62,7 @@ impl ClientDriver for Driver {
         let restorer = Box::new(RedisRestorer {
             options,
             streams: request.replay.map(|replay| replay.streams.clone()),
+            recovery_record: None,
             into: args.into.clone().map(|url| InstanceConfig {
                 url,
                 password_file,

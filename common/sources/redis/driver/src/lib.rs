@@ -9,6 +9,7 @@ mod detect;
 mod discovery;
 mod events;
 mod protect;
+mod recovery_record;
 pub mod restore;
 mod setup;
 mod source;

@@ -22,9 +22,10 @@ pub use keys::KeySelection;
 pub use modules::{MODULES_REMEDY, module_problem};
 pub use program::{Program, installed_programs};
 
+use crate::recovery_record;
 use backup::Backup;
 use data_dir::DirectoryRestore;
-use holdfast_redis::{InstanceConfig, manifest};
+use holdfast_redis::{InstanceConfig, history::RecoveredData, manifest};
 use holdfast_restore::{
     Result, Snapshot, StreamReader,
     restorer::{Report, RestoreJob, Restorer},
@@ -60,6 +61,8 @@ pub struct RedisRestorer {
     pub server_arguments: Vec<String>,
     /// The streams of the source's journal, for `options.replay`.
     pub streams: Option<StreamReader>,
+    /// The file that records the restored state, if the restore belongs to the recovery of a lost host.
+    pub recovery_record: Option<PathBuf>,
 }
 
 /// Checks that one of `programs` can load the snapshot, if the restore needs a server. Set `needs_server` if the caller
@@ -88,6 +91,13 @@ impl RedisRestorer {
         let backup = self.read(job)?;
         let rollback_note = rollback::check(job, &backup, &self.options)?;
         let mut report = self.restore(job, &backup, dry_run)?;
+        if let Some(path) = self.recovery_record.as_deref().filter(|_| !dry_run) {
+            let keys = report.counts.get("keys").copied().unwrap_or_default();
+            let recovered = backup
+                .restored_position()
+                .map(|position| RecoveredData { position, keys });
+            recovery_record::write(path, recovered)?;
+        }
         report.notes.extend(rollback_note);
         if let Some(increment) = &backup.increment {
             increment.describe(&mut report, dry_run);

@@ -163,6 +163,7 @@ pub fn restorer(config: &Config, server: Option<&str>, options: Options) -> Resu
         programs: programs(config),
         server_arguments: Vec::new(),
         streams: None,
+        recovery_record: None,
     })
 }
 

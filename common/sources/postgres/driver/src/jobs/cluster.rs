@@ -18,8 +18,8 @@ use holdfast_engine::{
     job_context::{JobContext, Phase, failed},
     restore::{describe_problems, privileges_finding},
     restore_job::{
-        OpenSnapshot, allowed_targets, check_target, completed_result, journal::with_successors, open,
-        options, restore_stats, snapshot_id, track_progress,
+        OpenSnapshot, allowed_targets, check_target, completed_result, is_host_recovery,
+        journal::with_successors, open, options, restore_stats, snapshot_id, track_progress,
     },
 };
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
@@ -80,12 +80,16 @@ pub async fn run(
             }
             // The start failed, but the restored files are kept and still reported.
             Err(error) => {
-                let error = match error {
+                let mut error = match error {
                     RestoreError::Interrupted => {
                         fault::interrupted("the server was started and continues recovery in the background")
                     }
                     error => Fault::from(error),
                 };
+                // The advice is to start the server manually, whereas the recovery of a host repeats the restore.
+                if is_host_recovery() {
+                    error.hint = None;
+                }
                 result = failed(&error);
             }
         }

@@ -9,7 +9,7 @@ use super::{
     program::{Program, list},
     server::{Purpose, Server},
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, StreamPosition};
 use holdfast_process::RunAs;
 use holdfast_redis::{
     RedisError, ServerVersion, aof,
@@ -80,6 +80,14 @@ impl Backup {
             Continuation::Nothing(note) => self.replay_note = note,
         }
         Ok(())
+    }
+
+    /// A position in the stream before which the restored data has all writes.
+    pub fn restored_position(&self) -> Option<StreamPosition> {
+        match &self.increment {
+            Some(increment) => Some(increment.replayed_to()),
+            None => self.manifest.position()?.in_journal(),
+        }
     }
 
     pub fn notes(&self) -> Vec<String> {

@@ -56,6 +56,8 @@ pub(super) struct Increment {
     replayed: Cell<Option<Replayed>>,
     /// The time of the last record that [`Self::write`] read.
     last_record_time: Cell<UnixMillis>,
+    /// [`Self::write`] has replayed at least the commands before this position.
+    replayed_to: Cell<StreamPosition>,
     notes: RefCell<Vec<String>>,
 }
 
@@ -105,6 +107,7 @@ impl Increment {
                     options,
                     replayed: Cell::default(),
                     last_record_time: Cell::default(),
+                    replayed_to: Cell::new(start),
                     notes: RefCell::new(Vec::from_iter(streams.tail_warning())),
                 })));
             }
@@ -135,6 +138,10 @@ impl Increment {
     /// The number of databases that the commands require, once they have been written.
     pub fn databases(&self) -> u32 {
         self.replayed.get().map_or(0, |replayed| replayed.databases)
+    }
+
+    pub fn replayed_to(&self) -> StreamPosition {
+        self.replayed_to.get()
     }
 
     /// An upper bound of the increment's size.
@@ -204,6 +211,9 @@ impl Increment {
             (last_time, reached.offset) = (batch.range().last_time, batch.range().end);
             for record in batch.records() {
                 needs_more = needs_more && replay.push(record.time, record.bytes, &mut output)?;
+            }
+            if needs_more && self.options.until.is_none_or(|target| last_time <= target) {
+                self.replayed_to.set(reached);
             }
         }
         let replayed = replay.finish();

@@ -19,7 +19,7 @@ use super::{
     bases::Bases,
     modules::ModuleCheck,
 };
-use crate::restore::MODULES_REMEDY;
+use crate::{recovery_record, restore::MODULES_REMEDY};
 use async_trait::async_trait;
 use holdfast_core::{ErrorKind, HasKind as _, Result, StreamPosition, UnixMillis};
 use holdfast_engine::{
@@ -289,7 +289,12 @@ impl FollowerRun<'_> {
                 let mut history = History::begin(previous.as_ref(), now, id, offset);
                 history.server = Some(version);
                 if let Some(primary) = &primary {
+                    let recovered =
+                        recovery_record::read(&self.context.config.state_dir, &self.context.source);
                     history.rollback = (previous.as_ref()).and_then(|previous| {
+                        if recovered.is_some_and(|recovered| previous.is_recovered_in(primary, &recovered)) {
+                            return None;
+                        }
                         previous.find_rollback(
                             primary,
                             &primary_address,

@@ -85,7 +85,8 @@ pub(super) async fn join(
     hosts: &Hosts,
     services: &[String],
 ) -> Result<Hosts> {
-    let (host, to) = (&survey.host, &survey.to);
+    let host = &survey.host;
+    let to = &survey.to;
     if to != host && hosts.new.is_some() {
         return Err(conflict(format!("agent {to} exists, but is not connected"))
             .with_hint("start that agent, or choose another name with --to"));

@@ -111,6 +111,9 @@ pub(crate) struct Survey {
     /// When the host last completed a backup.
     #[serde(skip)]
     pub(super) backed_up_at: UnixMillis,
+    /// The inventory of that backup, which may be newer than the restored ones.
+    #[serde(skip)]
+    last_inventory: Option<Box<Inventory>>,
 }
 
 impl Survey {
@@ -149,14 +152,29 @@ impl Survey {
             },
             vault: None,
             backed_up_at: 0,
+            last_inventory: None,
         };
-        let (host, mut omitted, opener) = (&args.host, args.omit.clone(), Opener::new(cluster).await?);
-        for source in cluster.sources().await? {
+        let host = &args.host;
+        let mut omitted = args.omit.clone();
+        let opener = Opener::new(cluster).await?;
+        let sources = cluster.sources().await?;
+        let last = sources
+            .iter()
+            .filter(|source| {
+                source
+                    .r#ref
+                    .as_ref()
+                    .is_some_and(|name| name.agent == host.as_str())
+            })
+            .max_by_key(|source| source.latest_at);
+        if let Some(last) = last {
+            this.backed_up_at = last.latest_at;
+            this.last_inventory = last_inventory(cluster, &opener, last).await.map(Box::new);
+        }
+        for source in sources {
             let v1::SourceRef { agent, source: short } = source.r#ref.clone().unwrap_or_default();
             let name: SourceRef = format!("{agent}/{short}").parse().map_err(invalid)?;
-            if name.agent == *host {
-                this.backed_up_at = this.backed_up_at.max(source.latest_at);
-            } else if !members(&source).contains(&host.to_string()) {
+            if name.agent != *host && !members(&source).contains(&host.to_string()) {
                 continue;
             }
             let is_named =
@@ -406,7 +424,9 @@ impl Survey {
             let own = Inventory::of(snapshot.root());
             let needs_decision =
                 location.repositories.is_empty() && !self.decisions.accepts(Aspect::Standbys);
-            match compare::standbys(own.as_ref()).filter(|_| needs_decision) {
+            let standbys =
+                compare::standbys(name.source.as_str(), own.as_ref(), self.last_inventory.as_deref());
+            match standbys.filter(|_| needs_decision) {
                 Some(found) if own.is_some_and(|own| own.replicas.is_some()) => {
                     return Ok(Some(LeftOut::elsewhere(
                         name,
@@ -450,7 +470,8 @@ impl Survey {
                     && other.data.is_empty()
                     && has_files_beside(other, item).await?;
                 if let Some(dir) = item.data.iter().find(|dir| hides_files || is_shared(dir)) {
-                    let (one, other) = (&item.source, &other.source);
+                    let one = &item.source;
+                    let other = &other.source;
                     return Err(conflict(format!("{one} and {other} both have data in {dir:?}"))
                         .with_hint(format!("add --omit {one} or --omit {other}")));
                 }
@@ -505,6 +526,14 @@ impl Survey {
         }
         Vec::from_iter(lines.iter().map(|line| escape(line))).join("\n")
     }
+}
+
+/// The inventory of a source's newest snapshot. A recovery must not depend on that snapshot, so an error counts as none.
+async fn last_inventory(cluster: &Cluster, opener: &Opener<'_>, source: &v1::Source) -> Option<Inventory> {
+    let id = SnapshotId::try_from(&source.latest_snapshot[..]).ok()?;
+    let row = cluster.snapshot(id).await.ok()?;
+    let snapshot = opener.open(&row).await.ok()?;
+    Inventory::of(snapshot.root())
 }
 
 /// Why a database with a standby is left out, and how to continue in either case.
