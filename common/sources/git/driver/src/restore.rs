@@ -4,12 +4,14 @@ mod export;
 mod files;
 pub mod manifest;
 mod program;
+mod transfer;
 mod unfinished;
 mod work_copy;
 
 pub use holdfast_git_spec::{KIND, Settings};
 pub use program::Git;
 
+use files::Site;
 use holdfast_core::{ErrorKind, HasKind as _, escape, fault};
 use holdfast_restore::{
     RestoreError, Result,
@@ -140,7 +142,8 @@ fn restore_repositories(
     } else {
         let target = create_target(job)?;
         marker.write(&target)?;
-        notes = files::restore(job, base, &paths, &selected, &target, resumes)
+        let site = if resumes { Site::Resumed } else { Site::New };
+        notes = files::restore(job, base, &paths, &selected, &target, site)
             .map_err(|cause| Marker::explain(&target, cause))?;
         notes.extend(Marker::remove(&target));
     }

@@ -1,16 +1,17 @@
 //! Restores one ref into a repository, or writes a bundle.
 //!
-//! Both first restore the repository's history to a [`WorkCopy`] in a temporary directory, and then run Git on it.
+//! Both run Git on a [`WorkCopy`] in a temporary directory. For an existing target, the copy starts without objects.
 
 use super::{
     create_target, error,
     manifest::Repository,
     open_target, problems,
-    program::{Git, memory_file},
+    program::Git,
+    transfer::Transfer,
     unfinished::require_empty_target,
     work_copy::{Cleanup, Contents, WorkCopy},
 };
-use holdfast_core::{ErrorKind, HasKind as _, escape};
+use holdfast_core::{ErrorKind, escape};
 use holdfast_restore::{
     RestoreError, Result,
     error::io_error,
@@ -18,7 +19,7 @@ use holdfast_restore::{
     restorer::{Report, RestoreJob},
 };
 use rustix::fs::{self, RenameFlags};
-use std::{io::Seek as _, path::Path};
+use std::path::Path;
 
 /// A ref and the object that it points to.
 struct Ref {
@@ -107,9 +108,10 @@ pub(super) fn restore_ref(
         ));
     }
     let temporary = open_temporary(temporary_path)?;
-    let copy = WorkCopy::create(job, repository, &temporary, Contents::History)?;
-    let wanted = find_ref(&copy.git, name)?;
     let is_new = existing.is_none();
+    let contents = if is_new { Contents::History } else { Contents::Refs };
+    let copy = WorkCopy::create(job, repository, &temporary, contents)?;
+    let wanted = find_ref(&copy.git, name)?;
     let target = existing.map_or_else(|| create_target(job), Ok)?;
     let git = owner_git(job, &target)?;
     let format = copy.git.line(&["rev-parse", "--show-object-format"])?;
@@ -126,7 +128,17 @@ pub(super) fn restore_ref(
             "the repositories use different object formats",
         ));
     }
-    transfer(&copy, &wanted, &git)?;
+    let transfer = Transfer::new(&copy, &wanted.object, &git);
+    if is_new {
+        transfer.complete()?;
+    }
+    let is_complete = is_new || transfer.is_complete()?;
+    // The copy is deleted early, so that syncing the target's file system does not write it.
+    drop(copy);
+    if !is_complete {
+        let copy = WorkCopy::create(job, repository, &temporary, Contents::History)?;
+        Transfer::new(&copy, &wanted.object, &git).complete()?;
+    }
     // An existing ref with another value is kept, and the restored ref gets a name below `refs/restored/`.
     let mut stored_name = wanted.name.clone();
     if resolve_ref(&git, &stored_name)?.is_some_and(|current| current != wanted.object) {
@@ -231,26 +243,13 @@ fn owner_git(job: &RestoreJob<'_>, dir: &Dir) -> Result<Git> {
     // Mask the group and other permissions that the directory lacks, and always write access for others.
     let mode = fs::fstat(&dir.fd).map_err(dir.error("read", ""))?.st_mode;
     git.umask = (!mode & 0o077) | 0o002;
-    Ok(git)
-}
-
-/// Copies the history of `wanted` from the work copy into `destination`, as one Git pack.
-fn transfer(copy: &WorkCopy<'_>, wanted: &Ref, destination: &Git) -> Result<()> {
-    let revisions = memory_file(format!("{}\n", wanted.object).as_bytes());
-    let revisions = revisions.map_err(copy.private.error("create", "revisions"))?;
-    let mut pack = copy.private.create_file("pack", None)?;
-    let arguments = [
-        "pack-objects",
-        "--quiet",
-        "--revs",
-        "--delta-base-offset",
-        "--stdout",
+    // Grafts, shallow boundaries and promisor remotes would hide that objects are missing.
+    git.env = vec![
+        ("GIT_GRAFT_FILE", "/nonexistent".into()),
+        ("GIT_SHALLOW_FILE", "/nonexistent".into()),
+        ("GIT_NO_LAZY_FETCH", "1".into()),
     ];
-    copy.git.run_with(&arguments, Some(revisions), Some(&pack))?;
-    pack.rewind().map_err(copy.private.error("read", "pack"))?;
-    destination
-        .run_with(&["index-pack", "--stdin"], Some(pack), None)
-        .map(drop)
+    Ok(git)
 }
 
 /// Looks up a ref by its full name, or by the name of a branch or tag.
@@ -279,14 +278,14 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
     }
 }
 
-/// Returns the object that a ref points to, or `None` if the ref does not exist. `name` begins with `refs/`, so Git
-/// cannot take it for an option.
+/// Returns the object that a ref points to, or `None` if the ref does not exist. The object need not exist. `name`
+/// begins with `refs/`, so Git cannot take it for an option.
 fn resolve_ref(git: &Git, name: &str) -> Result<Option<String>> {
-    match git.line(&["show-ref", "--verify", "--hash", name]) {
-        // `Findings` means that Git exited with an error.
-        Err(cause) if cause.kind() == ErrorKind::Findings => Ok(None),
-        result => result.map(Some),
-    }
+    let format = "--format=%(objectname) %(refname)";
+    let first = git.line(&["for-each-ref", "--count=1", format, name])?;
+    // Git treats the name as a pattern, which other refs may match.
+    let exact = first.split_once(' ').filter(|(_, found)| *found == name);
+    Ok(exact.map(|(object, _)| object.into()))
 }
 
 fn report(summary: String, notes: Vec<String>) -> Report {

@@ -20,22 +20,32 @@ use std::{
     path::Path,
 };
 
-/// Restores `paths`, which contain `repositories`, so that `target` corresponds to `base`.
-/// With `resumes`, the files of an earlier attempt are replaced. Returns notes for the user.
+/// The kind of directory that is restored to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Site {
+    New,
+    /// Has the files of an earlier attempt, which are replaced.
+    Resumed,
+    /// Is never used after a crash, so it is not synced.
+    Temporary,
+}
+
+/// Restores `paths`, which contain `repositories`, so that `target` corresponds to `base`. Returns notes for the user.
 pub(super) fn restore(
     job: &mut RestoreJob<'_>,
     base: &str,
     paths: &[String],
     repositories: &[&Repository],
     target: &Dir,
-    resumes: bool,
+    site: Site,
 ) -> Result<Vec<String>> {
-    let mut report = write(job, base, paths, target, resumes.then_some(IfExists::Replace))?;
+    let if_exists = (site == Site::Resumed).then_some(IfExists::Replace);
+    let mut report = write(job, base, paths, target, site, if_exists)?;
     for repository in repositories
         .iter()
         .filter(|repository| !repository.alternates.is_empty())
     {
-        match dissociate(job, repository, base, target, resumes) {
+        match dissociate(job, repository, base, target, site) {
             Ok(added) => report.add(added),
             // If the backup of this repository was incomplete, the caller reports that. The error must not stop the
             // other repositories.
@@ -104,7 +114,7 @@ fn dissociate(
     repository: &Repository,
     base: &str,
     target: &Dir,
-    resumes: bool,
+    site: Site,
 ) -> Result<RestoreReport> {
     let relative = Path::new(&repository.path).strip_prefix(base);
     let relative =
@@ -119,10 +129,10 @@ fn dissociate(
     let mut old_names = objects.names()?;
     // An earlier attempt may have created directories without changing their owner, so a resumed restore treats all
     // directories as new.
-    old_names.retain(|name| !resumes || objects.open_dir(name).is_err());
+    old_names.retain(|name| site != Site::Resumed || objects.open_dir(name).is_err());
     let mut report = RestoreReport::default();
     for alternate in &repository.alternates {
-        report.add(write(job, alternate, &[], &objects, Some(IfExists::Keep))?);
+        report.add(write(job, alternate, &[], &objects, site, Some(IfExists::Keep))?);
     }
     // New directories have the owner of the repository that lent the objects, but this repository's owner must be able
     // to write to them.
@@ -146,11 +156,12 @@ fn write(
     base: &str,
     paths: &[String],
     target: &Dir,
+    site: Site,
     if_exists: Option<IfExists>,
 ) -> Result<RestoreReport> {
     let options = options(job, base, paths, if_exists);
     let handle = target.fd.try_clone().map_err(target.error("open", ""))?;
-    let mut destination = Destination::handle(&target.path, handle);
+    let mut destination = Destination::handle(&target.path, handle).disposable(site == Site::Temporary);
     if options.if_exists == IfExists::Replace {
         destination = destination.claimed();
     }

@@ -139,6 +139,8 @@ impl Git {
                 ("GIT_CONFIG_NOSYSTEM", "1"),
                 ("GIT_TERMINAL_PROMPT", "0"),
                 ("GIT_NO_REPLACE_OBJECTS", "1"),
+                // Before Git 2.34, a ref whose object is missing is otherwise not listed.
+                ("GIT_REF_PARANOIA", "1"),
                 ("GIT_ALLOW_PROTOCOL", "none"),
                 ("LC_ALL", "C"),
             ])

@@ -5,13 +5,19 @@
 //!
 //! An error of kind `Findings` means that Git ran and exited with an error.
 
-use super::{error, files, manifest::Repository, program::Git};
+use super::{
+    error,
+    files::{self, Site},
+    manifest::Repository,
+    program::Git,
+};
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
 use holdfast_process::RunAs;
 use holdfast_restore::{RestoreError, Result, owned_dir::Dir, restorer::RestoreJob};
 use rustix::fs::Mode;
 use std::{
     fmt::Write as _,
+    fs::File,
     io,
     os::unix::fs::{fchown, lchown},
     path::PathBuf,
@@ -23,16 +29,8 @@ const UNUSED_ACCOUNT: RunAs = RunAs {
     uid: 65531,
     gid: 65531,
 };
-/// The entries of a Git directory that are needed to read its history.
-const HISTORY: [&str; 7] = [
-    "HEAD",
-    "config",
-    "objects",
-    "packed-refs",
-    "refs",
-    "reftable",
-    "shallow",
-];
+/// The entries of a Git directory that are needed to read its history, besides `objects`.
+const REF_ENTRIES: [&str; 6] = ["HEAD", "config", "packed-refs", "refs", "reftable", "shallow"];
 /// The settings that describe the format of a repository.
 const FORMAT_KEYS: [&str; 2] = ["extensions.objectformat", "extensions.refstorage"];
 const ORIGINAL_CONFIG: &str = "config.original";
@@ -42,6 +40,8 @@ const ORIGINAL_CONFIG: &str = "config.original";
 pub(super) enum Contents {
     All,
     History,
+    /// The history without its objects.
+    Refs,
 }
 
 /// A temporary copy of a repository, which is deleted when this value is dropped.
@@ -82,16 +82,31 @@ impl<'p> WorkCopy<'p> {
         let dir = private.create_dir("repository")?;
         let paths = match contents {
             Contents::All => vec![repository.path.clone()],
-            Contents::History => {
+            Contents::History | Contents::Refs => {
                 let entries = job
                     .snapshot
                     .list_blocking(job.opener, repository.path.as_bytes())?;
                 let exists = |name: &&str| entries.iter().any(|found| found.entry.name == name.as_bytes());
                 let path = |name| format!("{}/{name}", repository.path);
-                HISTORY.into_iter().filter(exists).map(path).collect()
+                let objects = (contents == Contents::History).then_some("objects");
+                let names = REF_ENTRIES.into_iter().chain(objects);
+                names.filter(exists).map(path).collect()
             }
         };
-        files::restore(job, &repository.path, &paths, &[repository], &dir, false)?;
+        if contents == Contents::Refs {
+            // No repository is named, so no borrowed objects are copied either.
+            files::restore(job, &repository.path, &paths, &[], &dir, Site::Temporary)?;
+            dir.create_dir("objects")?;
+        } else {
+            files::restore(
+                job,
+                &repository.path,
+                &paths,
+                &[repository],
+                &dir,
+                Site::Temporary,
+            )?;
+        }
         let mut git = Git::new(&dir.entry(""), &job.options.cancel);
         git.account = rustix::process::geteuid().is_root().then_some(UNUSED_ACCOUNT);
         let copy = Self {
@@ -110,6 +125,13 @@ impl<'p> WorkCopy<'p> {
             .git
             .run(&["fsck", "--full", "--no-dangling", "--no-progress"]);
         checked.map(drop).map_err(as_corrupt)
+    }
+
+    /// Creates a file without a name.
+    pub fn temporary_file(&self) -> Result<File> {
+        let file = self.private.create_file("temporary", None)?;
+        self.private.remove("temporary")?;
+        Ok(file)
     }
 
     /// Lets the unprivileged account reach the copy. Git uses absolute paths, and would report a repository that it
