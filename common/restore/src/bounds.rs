@@ -42,10 +42,21 @@ pub const SMALL_NODES_PER_FETCH: usize = 4 * NODES_PER_FETCH;
 pub const NODES_AHEAD: usize = 32 * NODES_PER_FETCH;
 /// Maximum stored size of the nodes that such a walk keeps, and of those that one fetch adds.
 pub const NODE_BYTES_AHEAD: usize = 16 * MIB;
+/// Maximum memory for those of the nodes that are already decoded, because they lead to further nodes.
+pub const OPENED_BYTES_AHEAD: usize = 8 * MIB;
+/// Maximum number of snapshots whose differences are fetched together in a series of comparisons.
+pub const SNAPSHOTS_AHEAD: usize = 2 * NODES_PER_FETCH;
+/// Maximum size of the entries and the content by which a walk runs ahead of an archive. The console writes up to eight
+/// archives at once.
+pub const ARCHIVE_BYTES_AHEAD: usize = 8 * MIB;
+/// Maximum number of range entries that are fetched ahead of a reader of a stream.
+pub const ENTRIES_AHEAD: usize = 32;
+/// Maximum content size of those entries.
+pub const ENTRY_BYTES_AHEAD: usize = 32 * MIB;
 /// Maximum memory for the entries by which a walk runs ahead of a restore from a remote store; about 60,000 files. A
 /// chunk that is repeated within that distance is fetched once.
 pub const STEP_BYTES_AHEAD: usize = 32 * MIB;
-/// Maximum content size of a group: the chunks of upcoming small files that are fetched together.
+/// Maximum content size of a group in a restore: the chunks of upcoming small files that are fetched together.
 pub const GROUP_BYTES: usize = 16 * MIB;
 /// Maximum number of groups that are fetched while an earlier one is used.
 pub const GROUPS_IN_FLIGHT: usize = 4;

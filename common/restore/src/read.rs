@@ -1,5 +1,6 @@
 //! Reads and verifies the content of snapshots and journals, from the controllers or directly from a store.
 
+pub(crate) mod ahead;
 pub(crate) mod chunks;
 pub(crate) mod content;
 pub(crate) mod file_segments;

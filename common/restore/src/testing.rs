@@ -448,7 +448,8 @@ pub async fn pair(
     (opened.remove(0), after, counts)
 }
 
-async fn open_counted(repo: &Repo, roots: &[Vec<u8>]) -> (Vec<Snapshot>, Arc<Counts>) {
+/// Opens snapshots in one store, with common counters.
+pub async fn open_counted(repo: &Repo, roots: &[Vec<u8>]) -> (Vec<Snapshot>, Arc<Counts>) {
     let store = MemStore::new(StoreId([1; 16]), 1 << 30);
     repo.put_packs(&store).await;
     let counts = Arc::new(Counts::default());

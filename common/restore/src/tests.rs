@@ -16,6 +16,7 @@ mod planning;
 mod privileges;
 mod read_ahead;
 mod reading;
+mod round_trips;
 mod segments;
 mod side_files;
 mod streams;

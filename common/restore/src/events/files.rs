@@ -4,7 +4,11 @@ use super::{
     Damage, Event, EventKind, Findings,
     findings::{OVERDUE, as_omission, finished_at},
 };
-use crate::{Difference, Result, Snapshot, compare, names, shown};
+use crate::{
+    Difference, Result, Snapshot, names,
+    read::{ahead::NodesAhead, tree::compare_last},
+    shown,
+};
 use holdfast_core::exact_time;
 use holdfast_job::event::EventId;
 use holdfast_repo::{EntryKind, Timestamp};
@@ -26,6 +30,7 @@ pub async fn scan_files(snapshots: &[Snapshot], mut findings: Findings) -> Resul
     let query = findings.query;
     let (earlier, within) = query.split(snapshots);
     let compared = &snapshots[earlier.len().saturating_sub(1)..earlier.len() + within.len()];
+    let mut nodes = NodesAhead::default();
     // The newest are compared first, in case the deadline is reached.
     for index in (1..compared.len()).rev() {
         let (before, after) = (&compared[index - 1], &compared[index]);
@@ -44,7 +49,7 @@ pub async fn scan_files(snapshots: &[Snapshot], mut findings: Findings) -> Resul
             shared.lock().add(difference);
             ControlFlow::Continue(())
         };
-        if let Err(error) = compare(before, after, visit).await {
+        if let Err(error) = compare_last(&compared[..=index], &mut nodes, visit).await {
             findings.omit_period(from, Some(to), &as_omission(error)?);
             continue;
         }

@@ -3,32 +3,27 @@
 //! The walk's steps wait in a bounded queue, and are then replayed in the same order. Only the replay touches the
 //! target.
 
-mod blobs;
-
 use super::{
     dir::Dir,
     dispatcher::{Dispatcher, batched_chunks},
 };
 use crate::{
     BlobOpener, RestoreError, Result,
-    bounds::{BATCH_BYTES, BATCH_FILES, STEP_BYTES_AHEAD},
+    bounds::{BATCH_BYTES, BATCH_FILES, GROUP_BYTES, STEP_BYTES_AHEAD},
     read::{
+        ahead::{BlobsAhead, heap_len},
         walk::{self, Visitor},
         wanted::Wanted,
     },
 };
-use blobs::BlobsAhead;
 use holdfast_core::ChunkId;
-use holdfast_repo::{Entry, EntryKind};
+use holdfast_repo::Entry;
 use std::{
     cell::{OnceCell, RefCell},
     collections::{HashSet, VecDeque},
     rc::Rc,
     sync::Arc,
 };
-
-/// Estimated memory for each chunk of a queued file: its reference, and its record in [`BlobsAhead`].
-const CHUNK_RECORD_LEN: usize = 256;
 
 /// Whether to read ahead below `dir`. That fetches the content of all small files, even of those that already exist.
 pub(super) fn is_useful(opener: &BlobOpener, dir: &Dir) -> bool {
@@ -49,7 +44,7 @@ pub(super) fn walk(
         open_dirs_max: dir.target.open_dirs_max,
         dispatcher,
         opener: opener.reader().opener()?,
-        blobs: BlobsAhead::new(opener.reader()),
+        blobs: BlobsAhead::new(opener.reader(), GROUP_BYTES),
         steps: VecDeque::new(),
         step_bytes: 0,
         walked_dirs: Rc::default(),
@@ -92,13 +87,7 @@ impl Step {
         let (Self::Wants(entry) | Self::Enter(entry, ..) | Self::Entry(entry)) = self else {
             return 2 * size_of::<Self>() + size_of::<RestoreError>();
         };
-        let attributes = entry.attributes.as_deref();
-        let attributes_len = attributes.map_or(0, |all| size_of_val(all) + all.xattrs.encoded_len());
-        let content_len = match &entry.kind {
-            EntryKind::Symlink { target } => target.len(),
-            _ => batched_chunks(entry).map_or(0, <[_]>::len) * CHUNK_RECORD_LEN,
-        };
-        2 * size_of::<Self>() + entry.name.len() + attributes_len + content_len
+        2 * size_of::<Self>() + heap_len(entry)
     }
 }
 

@@ -20,6 +20,8 @@ pub struct ChunkReader {
     source: Arc<dyn BlobSource>,
     keys: Arc<VaultKeys>,
     runtime: Handle,
+    /// Blobs that were read ahead, and are not requested again.
+    fetched: Option<Arc<HashMap<ChunkId, Fetched>>>,
 }
 
 impl ChunkReader {
@@ -29,7 +31,14 @@ impl ChunkReader {
             source,
             keys,
             runtime: Handle::current(),
+            fetched: None,
         }
+    }
+
+    /// Adds blobs that were read ahead. They are verified like any other when they are opened.
+    pub(crate) fn with_fetched(mut self, blobs: HashMap<ChunkId, Fetched>) -> Self {
+        self.fetched = Some(Arc::new(blobs));
+        self
     }
 
     /// The vault's keys.
@@ -106,8 +115,12 @@ impl BlobOpener {
         bytes: usize,
     ) -> Result<HashMap<ChunkId, Fetched>> {
         let mut seen = HashSet::new();
-        let ids: Vec<ChunkId> = ids.into_iter().filter(|id| seen.insert(*id)).collect();
-        let mut found = HashMap::with_capacity(ids.len());
+        let mut ids: Vec<ChunkId> = ids.into_iter().filter(|id| seen.insert(*id)).collect();
+        let mut found: HashMap<ChunkId, Fetched> = HashMap::with_capacity(ids.len());
+        if let Some(fetched) = &self.reader.fetched {
+            found.extend(ids.iter().filter_map(|id| Some((*id, fetched.get(id)?.clone()))));
+            ids.retain(|id| !fetched.contains_key(id));
+        }
         let mut budget = bytes;
         for batch in ids.chunks(IDS_PER_QUERY) {
             let fetching = self.reader.source.fetch_within(batch, budget);

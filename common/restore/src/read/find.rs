@@ -7,17 +7,20 @@ mod query;
 
 pub use query::Query;
 
-use super::tree::node_of;
-use crate::{
-    BlobOpener, Problems, RestoreError, Result, Snapshot, bounds::NODES_PER_FETCH, path::PathLink,
-    report::ProblemList,
+use super::{
+    ahead::{Child, NodesAhead, Subtree},
+    tree::node_of,
 };
+use crate::{BlobOpener, Problems, RestoreError, Result, Snapshot, path::PathLink, report::ProblemList};
 use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
 use holdfast_repo::{DirNode, Entry};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    vec,
+};
 
 /// Maximum number of entries with a matching name, and of versions in the result.
 const MATCHES_MAX: usize = 500_000;
@@ -57,10 +60,11 @@ struct Summary {
     damage: Option<RestoreError>,
 }
 
-/// One level of the depth-first search: nodes that were fetched together, and their children that remain to be read.
+/// One level of the depth-first search: a node, and its children that remain to be read.
 struct Level {
-    read: Vec<(ChunkId, Summary)>,
-    pending: Vec<ChunkId>,
+    /// `None` on the first level, whose children are the top nodes of all trees.
+    read: Option<(ChunkId, Summary)>,
+    pending: vec::IntoIter<ChunkId>,
 }
 
 /// Summaries by node ID. The value is `None` if nothing in or below the node matches.
@@ -88,23 +92,17 @@ pub async fn find(snapshots: Vec<Snapshot>, query: Query) -> Result<Versions> {
 
 /// Reads each directory node below `tops` once, and keeps a summary of those that lead to a match or to damage.
 fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Result<Summaries> {
-    let (mut summaries, mut match_count) = (Summaries::new(), 0);
+    let mut summaries = Summaries::new();
+    let mut match_count = 0;
+    let mut nodes = NodesAhead::default();
     let mut stack = vec![Level {
-        read: Vec::new(),
-        pending: tops,
+        read: None,
+        pending: tops.into_iter(),
     }];
-    while let Some(mut level) = stack.pop() {
-        let mut batch = HashSet::new();
-        while batch.len() < NODES_PER_FETCH
-            && let Some(id) = level.pending.pop()
-        {
-            if !summaries.contains_key(&id) {
-                batch.insert(id);
-            }
-        }
-        // All children of this level are summarised, so its own summaries can be pruned and stored.
-        if batch.is_empty() {
-            for (id, mut summary) in level.read {
+    while let Some(level) = stack.last_mut() {
+        let Some(id) = level.pending.find(|id| !summaries.contains_key(id)) else {
+            // All children of this node are summarised, so its own summary can be pruned and stored.
+            if let Some((id, mut summary)) = stack.pop().and_then(|level| level.read) {
                 summary
                     .children
                     .retain(|(_, id)| matches!(summaries.get(id), Some(Some(_))));
@@ -114,25 +112,26 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
                 summaries.insert(id, is_relevant.then(|| Box::new(summary)));
             }
             continue;
-        }
+        };
         if stack.len() > DIR_DEPTH_MAX * NODE_DEPTH_MAX {
             return Err(RestoreError::BadTree("directories are nested too deeply"));
         }
-        let fetched = opener.fetch(batch.iter().copied())?;
-        let mut next = Level {
-            read: Vec::new(),
-            pending: Vec::new(),
+        let pending = stack.iter().rev().flat_map(|level| level.pending.as_slice());
+        let later = pending.copied().filter(|id| !summaries.contains_key(id));
+        let is_wanted = |child: &Child<'_>| {
+            !summaries.contains_key(&child.node) && (child.is_part || query.may_match_below(child.name))
         };
-        for id in batch {
-            let summary = summary_of(opener.open_dir_node(id, fetched.get(&id)), query)?;
-            match_count += summary.matches.len();
-            next.pending.extend(summary.children.iter().map(|(_, id)| *id));
-            next.read.push((id, summary));
-        }
+        let opened = nodes.open_where(opener, id, later.map(Subtree::Whole), is_wanted);
+        let summary = summary_of(opened, query)?;
+        match_count += summary.matches.len();
         if match_count > MATCHES_MAX {
             return Err(TOO_MANY);
         }
-        stack.extend([level, next]);
+        let children: Vec<ChunkId> = summary.children.iter().map(|(_, id)| *id).collect();
+        stack.push(Level {
+            read: Some((id, summary)),
+            pending: children.into_iter(),
+        });
     }
     Ok(summaries)
 }

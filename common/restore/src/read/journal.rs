@@ -7,12 +7,13 @@ mod grpc_roots;
 
 pub use grpc_roots::GrpcJournalRoots;
 
+use super::ahead::fetch_file;
 use crate::{
     BlobOpener, ChunkReader, ExpiredRanges, RestoreError, Result, Snapshot, StreamReader, StreamTail,
 };
 use async_trait::async_trait;
 use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis, is_range_entry};
-use holdfast_repo::{Root, VaultKeys};
+use holdfast_repo::{EntryKind, Root, VaultKeys};
 use std::{any::Any, collections::BTreeMap, io::Write, sync::Arc};
 
 /// Maximum number of cached pages. Files are read in name order, and therefore mostly page by page.
@@ -56,6 +57,26 @@ pub struct JournalFile {
     pub page: SnapshotId,
     /// When the file was archived.
     pub kept_at: UnixMillis,
+}
+
+/// A file of a journal whose page and blobs were read ahead.
+pub(crate) struct FetchedFile {
+    name: String,
+    page: Snapshot,
+    reader: ChunkReader,
+}
+
+impl FetchedFile {
+    /// Like [`Journal::read`].
+    pub(crate) fn read(self, max: usize) -> Result<Vec<u8>> {
+        read_from(&self.page, &mut self.reader.opener()?, &self.name, max)
+    }
+}
+
+fn read_from(page: &Snapshot, opener: &mut BlobOpener, name: &str, max: usize) -> Result<Vec<u8>> {
+    let path = format!("/{name}");
+    page.read_small(opener, path.as_bytes(), max)?
+        .ok_or_else(|| RestoreError::NoSuchPath(path.into_bytes()))
 }
 
 /// A readable journal. Cheap to clone.
@@ -195,10 +216,26 @@ impl Journal {
 
     /// Reads a file of at most `max` bytes. Blocks the thread.
     pub fn read(&self, opener: &mut BlobOpener, name: &str, max: usize) -> Result<Vec<u8>> {
-        let page = self.page(name)?;
-        let path = format!("/{name}");
-        page.read_small(opener, path.as_bytes(), max)?
-            .ok_or_else(|| RestoreError::NoSuchPath(path.into_bytes()))
+        read_from(&self.page(name)?, opener, name, max)
+    }
+
+    /// Fetches the page and the blobs of a file. The listed length of the file bounds the memory that this takes.
+    pub(crate) async fn fetch(self, name: String) -> Result<FetchedFile> {
+        let file = self.listed(&name)?;
+        let page = match self.cached_page(file.page) {
+            Some(page) => page,
+            None => self.fetch_page(file.page).await?,
+        };
+        let path = format!("/{name}").into_bytes();
+        let tree = page.root().sealed.trees.iter().find(|tree| tree.path == path);
+        let kind = tree.map(|tree| &tree.entry.kind);
+        let reader = match kind {
+            Some(EntryKind::File { size, content, .. }) if *size <= file.len => {
+                fetch_file(&self.reader, content, *size as usize).await?
+            }
+            _ => self.reader.clone(),
+        };
+        Ok(FetchedFile { name, page, reader })
     }
 
     /// Writes the content of a file to `out`. Blocks the thread.
@@ -249,19 +286,29 @@ impl Journal {
         self.page(name)?.check_file(opener, format!("/{name}").as_bytes())
     }
 
+    fn listed(&self, name: &str) -> Result<JournalFile> {
+        let file = self.files.get(name).or_else(|| self.range_entries.get(name));
+        file.copied()
+            .ok_or_else(|| RestoreError::NoSuchPath(name.as_bytes().to_vec()))
+    }
+
     fn page(&self, name: &str) -> Result<Snapshot> {
-        let file = self
-            .files
-            .get(name)
-            .or_else(|| self.range_entries.get(name))
-            .ok_or_else(|| RestoreError::NoSuchPath(name.as_bytes().to_vec()))?;
-        if let Some(page) = self.page_cache.lock().get(&file.page) {
-            return Ok(page.clone());
+        let id = self.listed(name)?.page;
+        match self.cached_page(id) {
+            Some(page) => Ok(page),
+            None => self.reader.wait(self.fetch_page(id)),
         }
-        let root = self.reader.wait(self.roots.root(file.page))?;
+    }
+
+    fn cached_page(&self, id: SnapshotId) -> Option<Snapshot> {
+        self.page_cache.lock().get(&id).cloned()
+    }
+
+    async fn fetch_page(&self, id: SnapshotId) -> Result<Snapshot> {
+        let root = self.roots.root(id).await?;
         // The page authenticates its own identity, so a file of another source cannot be substituted under this name.
         let clear = &root.clear;
-        if !clear.is_journal || clear.snapshot != file.page || clear.source != self.source {
+        if !clear.is_journal || clear.snapshot != id || clear.source != self.source {
             return Err(RestoreError::Protocol(
                 "received a different page from the one that lists the file",
             ));
@@ -271,7 +318,7 @@ impl Journal {
         if cache.len() >= CACHED_PAGES_MAX {
             cache.pop_first();
         }
-        cache.insert(file.page, page.clone());
+        cache.insert(id, page.clone());
         Ok(page)
     }
 }

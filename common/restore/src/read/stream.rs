@@ -4,6 +4,7 @@
 //! A *range entry* is a file in a journal page that holds one range of a stream. A *span* is a contiguous range that
 //! entries and frames cover together. A *cursor* is opaque data from which the writer resumes reading its source.
 
+mod ahead;
 mod records;
 mod tail;
 

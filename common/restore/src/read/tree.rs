@@ -7,6 +7,7 @@ pub mod resolve;
 mod search;
 mod tar;
 
+pub(crate) use compare::compare_last;
 pub use compare::{Change, Difference, compare};
 pub use ordered::{entries, walk};
 pub use page::DirPage;
@@ -224,12 +225,7 @@ impl Snapshot {
                     Err(RestoreError::NoSuchPath(_)) if !trees.is_empty() => trees,
                     outcome => vec![outcome?],
                 };
-                for start in starts {
-                    if ordered::walk(opener, start, &mut visit)?.is_break() {
-                        break;
-                    }
-                }
-                Ok(())
+                ordered::walk_all(opener, starts, &mut visit)
             })
             .await
     }

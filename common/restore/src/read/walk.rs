@@ -1,14 +1,13 @@
 //! A fast directory walk that fetches many nodes per request. Use `tree` if entries are needed in name order.
 
-mod ahead;
-
+use super::ahead::{NodesAhead, Subtree};
 use crate::{BlobOpener, RestoreError, Result, bounds::NODES_PER_FETCH, read::wanted::Wanted};
-use ahead::NodesAhead;
 use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
 use holdfast_repo::{DirNode, Entry, EntryKind, IndexChild};
+use std::collections::HashMap;
 
 /// Returns the index of the child of an index node that can contain `name`.
 pub(crate) fn child_of(children: &[IndexChild], name: &[u8]) -> Option<usize> {
@@ -101,13 +100,10 @@ pub fn walk<V: Visitor>(
         };
         let mut jobs = stack.split_off(stack.len().saturating_sub(batch));
         jobs.retain(|job| visitor.descend(&job.node));
-        let fetched = match &jobs[..] {
-            [job] if is_ordered => {
-                let later = stack.iter().rev().take_while(|job| job.wanted.is_whole());
-                let blob = ahead.get(opener, job.node, later.map(|job| job.node))?;
-                blob.map(|blob| (job.node, blob)).into_iter().collect()
-            }
-            _ => opener.fetch(jobs.iter().map(|job| job.node))?,
+        let fetched = if is_ordered {
+            HashMap::new()
+        } else {
+            opener.fetch(jobs.iter().map(|job| job.node))?
         };
         // The top of the stack comes first in tree order.
         let mut child_jobs = Vec::new();
@@ -127,7 +123,13 @@ pub fn walk<V: Visitor>(
                 continue;
             }
             let (wanted, level, depth) = (job.wanted, job.level, job.depth);
-            match opener.open_dir_node(job.node, fetched.get(&job.node)) {
+            let opened = if is_ordered {
+                let later = stack.iter().rev().take_while(|job| job.wanted.is_whole());
+                ahead.open(opener, job.node, later.map(|job| Subtree::Whole(job.node)))
+            } else {
+                opener.open_dir_node(job.node, fetched.get(&job.node))
+            };
+            match opened {
                 Ok(DirNode::Leaf(entries)) => {
                     for entry in entries {
                         let Some(wanted) = wanted.below(&entry.name) else {

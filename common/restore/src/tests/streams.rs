@@ -2,9 +2,9 @@
 
 use super::offline::Cluster;
 use crate::{
-    ExpiredRanges, Journal, OfflineRepository, RestoreError, StreamError, StreamReader, StreamRecords,
-    StreamTail, TailState,
-    testing::{Repo, VAULT, file, noise},
+    ExpiredRanges, Journal, JournalFile, JournalRoots, OfflineRepository, RestoreError, Snapshot,
+    StreamError, StreamReader, StreamRecords, StreamTail, TailState,
+    testing::{Counts, Repo, VAULT, file, noise, open_counted},
 };
 use holdfast_core::{SnapshotId, StoreId, StreamGap, StreamId, StreamPosition};
 use holdfast_repo::{
@@ -13,7 +13,14 @@ use holdfast_repo::{
     tail::{TAIL_DIR, TailId, encode_tail},
 };
 use holdfast_store::{DirStore, ObjectName, Store};
-use std::{ops::Range, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::sync::watch;
 
 const STREAM: StreamId = StreamId(1);
 
@@ -281,4 +288,102 @@ async fn expired_data_is_reported() {
     let mut records = reader.read_times(STREAM, 0, time(8));
     assert_eq!(drain(&mut records).await, (Vec::new(), error));
     assert_eq!(drain(&mut records).await, (content(5..9), None));
+}
+
+const PAGES: u8 = 40;
+
+/// Pages that are numbered from 1. After the first, a page is returned only once four later ones were requested, so a
+/// serial reader never receives it.
+struct OverlappingRoots {
+    pages: Vec<Snapshot>,
+    lost: Option<u8>,
+    last_requested: watch::Sender<u8>,
+}
+
+#[async_trait::async_trait]
+impl JournalRoots for OverlappingRoots {
+    async fn root(&self, page: SnapshotId) -> crate::Result<Root> {
+        let number = page.0[0];
+        self.last_requested.send_modify(|last| *last = number.max(*last));
+        let awaited = if number == 1 { 1 } else { PAGES.min(number + 4) };
+        let mut requests = self.last_requested.subscribe();
+        let requested = requests.wait_for(|last| *last >= awaited);
+        let has_overlapped = tokio::time::timeout(Duration::from_secs(60), requested)
+            .await
+            .is_ok();
+        assert!(has_overlapped, "page {number} was requested alone");
+        if self.lost == Some(number) {
+            return Err(RestoreError::NoSuchSnapshot(page));
+        }
+        let mut root = self.pages[usize::from(number) - 1].root().clone();
+        root.clear.is_journal = true;
+        Ok(root)
+    }
+}
+
+/// A stream in which page `n` has record `n`.
+async fn overlapping_reader(chunk_len: usize, lost: Option<u8>) -> (StreamReader, Arc<Counts>) {
+    let mut repo = Repo::new();
+    repo.chunk_len = chunk_len;
+    let mut roots = Vec::new();
+    let mut files = BTreeMap::new();
+    for number in 1..=PAGES {
+        let records = batch(number..number + 1);
+        let name = records.range().entry_name();
+        let entry = records.encode_entry().unwrap();
+        let listed = JournalFile {
+            len: entry.len() as u64,
+            page: SnapshotId([number; 16]),
+            kept_at: 0,
+        };
+        let path = format!("/{name}");
+        roots.push(repo.root(listed.page, &[(path.as_str(), file(entry))]));
+        files.insert(name, listed);
+    }
+    let (pages, counts) = open_counted(&repo, &roots).await;
+    let reader = pages[0].reader().clone();
+    let roots = OverlappingRoots {
+        pages,
+        lost,
+        last_requested: watch::Sender::new(0),
+    };
+    let journal = Journal::new(tail_id().source, files, Arc::new(roots), reader);
+    (journal.streams(), counts)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_are_fetched_concurrently_and_once() {
+    // With chunks of one byte, each entry has a file node.
+    for (chunk_len, requests_per_entry) in [(1 << 20, 1), (1, 2)] {
+        let (reader, counts) = overlapping_reader(chunk_len, None).await;
+        reader.read(at(10)).next().await.unwrap().unwrap();
+        assert_eq!(counts.requests.swap(0, Relaxed), requests_per_entry);
+        assert_eq!(
+            drain(&mut reader.read(at(10))).await,
+            (content(1..PAGES + 1), None)
+        );
+        assert_eq!(
+            counts.requests.load(Relaxed),
+            usize::from(PAGES) * requests_per_entry
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_page_is_reported_only_when_reading_reaches_it() {
+    let (reader, _) = overlapping_reader(1 << 20, Some(20)).await;
+    let mut records = reader.read(at(10));
+    for number in 1..20 {
+        let next = records.next().await.unwrap().unwrap();
+        assert_eq!(next.range(), batch(number..number + 1).range());
+    }
+    for _ in 0..2 {
+        assert!(matches!(
+            records.next().await,
+            Err(RestoreError::NoSuchSnapshot(_))
+        ));
+    }
+    records.skip_unreadable();
+    assert!(matches!(drain(&mut records).await.1, Some(StreamError::Gap(_))));
+    assert_eq!(drain(&mut records).await, (content(21..PAGES + 1), None));
 }

@@ -1,9 +1,11 @@
 //! Iterates over the records of one stream, removing overlaps and reporting gaps.
 
-use super::{StreamReader, TailState};
+use super::{StreamReader, TailState, ahead::EntriesAhead};
 use crate::{BlobOpener, Result, error::stream::StreamError};
-use holdfast_core::{StreamGap, StreamId, StreamPosition, UnixMillis};
+use holdfast_core::{StreamGap, StreamId, StreamPosition, StreamRange, UnixMillis, limits::STREAM_ENTRY_MAX};
 use holdfast_repo::stream::Batch;
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// The records of one stream in order, one range entry or a few frames at a time.
 #[derive(Clone)]
@@ -22,6 +24,8 @@ pub struct StreamRecords {
     /// An error that the first call of `next` returns.
     pending_error: Option<StreamError>,
     is_finished: bool,
+    /// Shared with the clone that [`Self::next`] advances.
+    ahead: Arc<Mutex<EntriesAhead>>,
 }
 
 impl StreamRecords {
@@ -50,6 +54,7 @@ impl StreamRecords {
             until_offset: u64::MAX,
             pending_error,
             is_finished: !is_inside,
+            ahead: Arc::default(),
         }
     }
 
@@ -115,7 +120,7 @@ impl StreamRecords {
             } else if range.start > self.offset {
                 self.cross_gap(opener, range.start)?;
             } else {
-                let (batch, part_count) = self.reader.load(opener, self.index)?;
+                let (batch, part_count) = self.load(opener, range)?;
                 self.index += part_count;
                 if let Some(selected) = self.select(&batch)? {
                     return Ok(Some(selected));
@@ -128,6 +133,36 @@ impl StreamRecords {
     /// Gives up on the entry or frame that could not be read. The next call reports its offsets as a gap if data follows it.
     pub fn skip_unreadable(&mut self) {
         self.index += 1;
+    }
+
+    /// Like [`StreamReader::load`] for the next part, which has this range, and reads ahead.
+    fn load(&self, opener: &mut BlobOpener, range: StreamRange) -> Result<(Batch, usize)> {
+        let journal = &self.reader.journal;
+        let fetch = if self.reader.parts[self.index].frame.is_none() {
+            self.ahead.lock().advance(journal, range, self.later_entries())
+        } else {
+            None
+        };
+        let Some(fetch) = fetch else {
+            return self.reader.load(opener, self.index);
+        };
+        let bytes = fetch.wait(journal.reader())?.read(STREAM_ENTRY_MAX)?;
+        let batch =
+            Batch::decode_entry(&range, &bytes).map_err(|reason| StreamError::Damaged { range, reason })?;
+        Ok((batch, 1))
+    }
+
+    /// The range entries after the next part that may have records within the limits.
+    fn later_entries(&self) -> impl Iterator<Item = StreamRange> {
+        let neighbours = self.reader.parts[self.index..].windows(2);
+        let within = neighbours.take_while(|pair| {
+            pair[0].range.last_time <= self.until_time
+                && pair[1].range.stream == self.stream
+                && pair[1].range.start < self.until_offset
+        });
+        within
+            .filter(|pair| pair[1].frame.is_none())
+            .map(|pair| pair[1].range)
     }
 
     fn has_reached_until_time(&self) -> bool {

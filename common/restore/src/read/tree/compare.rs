@@ -3,22 +3,20 @@
 //! Nodes that both snapshots share are not read, so the cost depends on the size of the difference and not on the size
 //! of the trees. A *node* is a blob that holds either some of a directory's entries or references to further nodes.
 
-use super::{Snapshot, TreeEntry, ordered};
-use crate::{BlobOpener, Fetched, RestoreError, Result, path::join_path};
+use super::{Snapshot, TreeEntry, node_of, ordered};
+use crate::{
+    BlobOpener, RestoreError, Result,
+    bounds::SNAPSHOTS_AHEAD,
+    path::join_path,
+    read::ahead::{Child, NodesAhead, Subtree, differing},
+};
 use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
 use holdfast_repo::{DirNode, Entry, EntryKind, RootTree};
-use std::{
-    cmp::Ordering,
-    collections::{BTreeMap, HashMap},
-    ops::ControlFlow,
-    vec,
-};
+use std::{cmp::Ordering, collections::BTreeMap, ops::ControlFlow, vec};
 
-/// Number of differing directories whose nodes are fetched in one request.
-const PREFETCH_DIRS: usize = 32;
 /// Maximum number of differences buffered per directory before they are reported. A directory can be of any size.
 const BUFFERED_DIFFERENCES_MAX: usize = 1024;
 
@@ -68,29 +66,55 @@ pub enum Difference {
 pub async fn compare(
     before: &Snapshot,
     after: &Snapshot,
+    visit: impl FnMut(Difference) -> ControlFlow<()> + Send + 'static,
+) -> Result<()> {
+    let snapshots = [before.clone(), after.clone()];
+    compare_last(&snapshots, &mut NodesAhead::default(), visit).await
+}
+
+/// Like [`compare`], for the last two of `snapshots`. It reads ahead into `nodes` for a caller that compares each earlier
+/// pair of neighbours next, from last to first.
+pub(crate) async fn compare_last(
+    snapshots: &[Snapshot],
+    nodes: &mut NodesAhead,
     mut visit: impl FnMut(Difference) -> ControlFlow<()> + Send + 'static,
 ) -> Result<()> {
-    if before.root.clear.vault != after.root.clear.vault {
+    let [.., before, after] = snapshots else {
+        return Ok(());
+    };
+    if !is_same_vault(before, after) {
         return Err(RestoreError::Invalid(
             "snapshots of different vaults cannot be compared: identical content has different IDs in each vault",
         ));
     }
-    let (before, after) = (before.clone(), after.clone());
-    let reader = before.reader.clone();
-    reader
-        .blocking(move |opener| {
-            // Both snapshots are in the same vault, so the first one's reader can fetch all blobs.
-            let mut comparison = Comparison {
-                opener,
-                visit: &mut visit,
-            };
-            comparison.compare_trees(&before, &after).map(|_| ())
-        })
-        .await
+    let found = compare_trees(before, after);
+    let earlier = snapshots[snapshots.len().saturating_sub(SNAPSHOTS_AHEAD)..snapshots.len() - 1].to_vec();
+    let mut ahead = std::mem::take(nodes);
+    let report = move |opener: &mut BlobOpener| {
+        let mut comparison = Comparison {
+            opener,
+            nodes: &mut ahead,
+            earlier: &earlier,
+            visit: &mut visit,
+        };
+        let outcome = comparison.report(found);
+        Ok((ahead, outcome))
+    };
+    // Both snapshots are in the same vault, so the first one's reader can fetch all blobs.
+    let (ahead, outcome) = before.reader.blocking(report).await?;
+    *nodes = ahead;
+    outcome
+}
+
+fn is_same_vault(a: &Snapshot, b: &Snapshot) -> bool {
+    a.root.clear.vault == b.root.clear.vault
 }
 
 struct Comparison<'c> {
     opener: &'c mut BlobOpener,
+    nodes: &'c mut NodesAhead,
+    /// The snapshots whose neighbours are compared next, from last to first.
+    earlier: &'c [Snapshot],
     visit: &'c mut dyn FnMut(Difference) -> ControlFlow<()>,
 }
 
@@ -105,8 +129,6 @@ struct ChangedDir {
 struct Frame {
     /// Differences that were found but not yet reported.
     pending: vec::IntoIter<Pending>,
-    /// Prefetched nodes of the subdirectories in `pending`.
-    prefetched: HashMap<ChunkId, Fetched>,
     /// The part of the directory that has not been compared yet.
     cursors: Option<DirCursors>,
 }
@@ -115,8 +137,6 @@ struct Frame {
 struct DirCursors {
     path: Vec<u8>,
     cursors: [Cursor; 2],
-    /// The prefetched top nodes of both versions.
-    prefetched: HashMap<ChunkId, Fetched>,
     depth: usize,
 }
 
@@ -128,111 +148,85 @@ enum Pending {
     ChangedDir(ChangedDir),
 }
 
+/// A version, and its index in [`DirCursors::cursors`].
 #[derive(Clone, Copy)]
 enum Side {
     Before,
     After,
 }
 
-type Flow = Result<ControlFlow<()>>;
-
 impl Comparison<'_> {
-    fn compare_trees(&mut self, before: &Snapshot, after: &Snapshot) -> Flow {
-        let mut trees_by_path: BTreeMap<&[u8], [Option<&RootTree>; 2]> = BTreeMap::new();
-        for (side, snapshot) in [before, after].into_iter().enumerate() {
-            for tree in &snapshot.root.sealed.trees {
-                trees_by_path.entry(&tree.path).or_default()[side] = Some(tree);
-            }
-        }
-        for (path, [before, after]) in trees_by_path {
-            let mut found = Vec::new();
-            let entry = |tree: &RootTree| tree.entry.clone();
-            compare_entries(path.to_vec(), before.map(entry), after.map(entry), 0, &mut found);
-            if self.report(found)?.is_break() {
-                return Ok(ControlFlow::Break(()));
-            }
-        }
-        Ok(ControlFlow::Continue(()))
-    }
-
     /// Reports `found` to the visitor, descending into differing subdirectories depth first.
-    fn report(&mut self, found: Vec<Pending>) -> Flow {
+    fn report(&mut self, found: Vec<Pending>) -> Result<()> {
+        let earlier = self.earlier;
         let mut stack = vec![Frame {
             pending: found.into_iter(),
-            prefetched: HashMap::new(),
             cursors: None,
         }];
         while let Some(frame) = stack.last_mut() {
             let Some(next) = frame.pending.next() else {
                 // The batch is reported. Compare the next one, or leave the directory if it is finished.
-                let Some(mut dir_cursors) = frame.cursors.take() else {
-                    stack.pop();
-                    continue;
-                };
-                let found = self.compare_batch(&mut dir_cursors);
-                let found = found.map_err(|error| error.at(&dir_cursors.path))?;
-                frame.pending = found.into_iter();
-                frame.prefetched.clear();
-                frame.cursors = (!dir_cursors.is_exhausted()).then_some(dir_cursors);
+                if let Some(mut dir) = stack.pop().and_then(|frame| frame.cursors) {
+                    let found = self.compare_batch(&mut dir, upcoming(&stack, earlier));
+                    let found = found.map_err(|error| error.at(&dir.path))?;
+                    stack.push(Frame {
+                        pending: found.into_iter(),
+                        cursors: (!dir.is_exhausted()).then_some(dir),
+                    });
+                }
                 continue;
             };
             let flow = match next {
                 Pending::Difference(difference) => (self.visit)(*difference),
-                Pending::Subtree(entry, side) => self.report_subtree(entry, side)?,
+                Pending::Subtree(entry, side) => {
+                    self.report_subtree(entry, side, upcoming(&stack, earlier))?
+                }
                 Pending::ChangedDir(pair) => {
-                    // Fetch the nodes of this directory together with those of the next changed directories.
-                    if pair.nodes.iter().any(|node| !frame.prefetched.contains_key(node)) {
-                        let siblings = frame.pending.as_slice().iter().filter_map(|found| match found {
-                            Pending::ChangedDir(pair) => Some(pair.nodes),
-                            _ => None,
-                        });
-                        let nodes = std::iter::once(pair.nodes).chain(siblings.take(PREFETCH_DIRS - 1));
-                        frame.prefetched = self.opener.fetch(nodes.flatten())?;
-                    }
                     if pair.depth > DIR_DEPTH_MAX {
                         return Err(RestoreError::BadTree("directories are nested too deeply").at(&pair.path));
                     }
-                    let fetched = |node| Some((node, frame.prefetched.get(&node)?.clone()));
-                    let dir_cursors = DirCursors {
-                        prefetched: pair.nodes.into_iter().filter_map(fetched).collect(),
+                    let dir = DirCursors {
                         cursors: pair.nodes.map(Cursor::new),
                         path: pair.path,
                         depth: pair.depth,
                     };
                     stack.push(Frame {
                         pending: Vec::new().into_iter(),
-                        prefetched: HashMap::new(),
-                        cursors: Some(dir_cursors),
+                        cursors: Some(dir),
                     });
                     ControlFlow::Continue(())
                 }
             };
             if flow.is_break() {
-                return Ok(flow);
+                break;
             }
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(())
     }
 
     /// Reports every entry of a subtree that exists on one side only.
-    fn report_subtree(&mut self, entry: TreeEntry, side: Side) -> Flow {
+    fn report_subtree(
+        &mut self,
+        entry: TreeEntry,
+        side: Side,
+        later: impl Iterator<Item = Subtree> + Clone,
+    ) -> Result<ControlFlow<()>> {
         let visit = &mut self.visit;
-        ordered::walk(self.opener, entry, &mut |entry| match side {
+        ordered::walk_ahead(self.opener, self.nodes, entry, later, &mut |entry| match side {
             Side::Before => visit(Difference::Removed(entry)),
             Side::After => visit(Difference::Added(entry)),
         })
     }
 
     /// Continues comparing one directory and returns the next batch of differences.
-    fn compare_batch(&mut self, dir_cursors: &mut DirCursors) -> Result<Vec<Pending>> {
-        let mut found = Vec::new();
-        let DirCursors {
-            path,
-            cursors: [before, after],
-            prefetched,
-            depth,
-        } = dir_cursors;
+    fn compare_batch(
+        &mut self,
+        dir: &mut DirCursors,
+        later: impl Iterator<Item = Subtree> + Clone,
+    ) -> Result<Vec<Pending>> {
+        let mut found: Vec<Pending> = Vec::new();
         while found.len() < BUFFERED_DIFFERENCES_MAX {
+            let [before, after] = &mut dir.cursors;
             let order = match (before.head(), after.head()) {
                 (None, None) => break,
                 // Equal IDs mean equal content, so neither node is read.
@@ -256,13 +250,13 @@ impl Comparison<'_> {
                     matches!(b, Some(Item::Node(_))) && order != Ordering::Less,
                 ),
             };
-            if open_before {
-                before.open(self.opener, prefetched)?;
-            }
-            if open_after {
-                after.open(self.opener, prefetched)?;
-            }
             if open_before || open_after {
+                if open_before {
+                    self.open_head(dir, Side::Before, subtrees_of(&found).chain(later.clone()))?;
+                }
+                if open_after {
+                    self.open_head(dir, Side::After, subtrees_of(&found).chain(later.clone()))?;
+                }
                 continue;
             }
             // The next name belongs to an entry. Take it from each side that has it.
@@ -277,11 +271,69 @@ impl Comparison<'_> {
                 after.pop_entry()
             };
             let name = old.as_ref().or(new.as_ref()).map(|entry| entry.name.clone());
-            let path = join_path(path, &name.unwrap_or_default());
-            compare_entries(path, old, new, *depth, &mut found);
+            let path = join_path(&dir.path, &name.unwrap_or_default());
+            compare_entries(path, old, new, dir.depth, &mut found);
         }
         Ok(found)
     }
+
+    /// Replaces the next node of one version with its children.
+    fn open_head(
+        &mut self,
+        dir: &mut DirCursors,
+        side: Side,
+        later: impl Iterator<Item = Subtree>,
+    ) -> Result<()> {
+        let Some(&Item::Node(UnopenedNode { id, level, .. })) = dir.cursors[side as usize].head() else {
+            return Ok(());
+        };
+        if level > NODE_DEPTH_MAX {
+            return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
+        }
+        // The iterator is lazy, because most nodes were already fetched.
+        let unopened = std::iter::once(&*dir).flat_map(DirCursors::upcoming);
+        let opened = self.nodes.open(self.opener, id, unopened.chain(later))?;
+        dir.cursors[side as usize].replace_head(opened, level);
+        Ok(())
+    }
+}
+
+/// What the remaining work in `stack`, and then the comparisons of the `earlier` snapshots, will open.
+fn upcoming<'s>(stack: &'s [Frame], earlier: &'s [Snapshot]) -> impl Iterator<Item = Subtree> + Clone {
+    let remaining = stack.iter().rev().flat_map(|frame| {
+        let unopened = frame.cursors.iter().flat_map(DirCursors::upcoming);
+        subtrees_of(frame.pending.as_slice()).chain(unopened)
+    });
+    let pairs = earlier.windows(2).rev();
+    let pairs = pairs.take_while(|pair| is_same_vault(&pair[0], &pair[1]));
+    remaining.chain(pairs.flat_map(|pair| {
+        let found = compare_trees(&pair[0], &pair[1]);
+        subtrees_of(&found).collect::<Vec<_>>()
+    }))
+}
+
+fn subtrees_of(found: &[Pending]) -> impl Iterator<Item = Subtree> + Clone {
+    found.iter().filter_map(|pending| match pending {
+        Pending::Difference(_) => None,
+        Pending::Subtree(top, _) => node_of(&top.entry).map(Subtree::Whole),
+        Pending::ChangedDir(pair) => Some(Subtree::Changed(pair.nodes)),
+    })
+}
+
+/// Compares the top entries of the snapshots' trees.
+fn compare_trees(before: &Snapshot, after: &Snapshot) -> Vec<Pending> {
+    let mut trees_by_path: BTreeMap<&[u8], [Option<&RootTree>; 2]> = BTreeMap::new();
+    for (side, snapshot) in [before, after].into_iter().enumerate() {
+        for tree in &snapshot.root.sealed.trees {
+            trees_by_path.entry(&tree.path).or_default()[side] = Some(tree);
+        }
+    }
+    let mut found = Vec::new();
+    for (path, [before, after]) in trees_by_path {
+        let entry = |tree: &RootTree| tree.entry.clone();
+        compare_entries(path.to_vec(), before.map(entry), after.map(entry), 0, &mut found);
+    }
+    found
 }
 
 /// Compares the two entries at one path and appends the results to `found`.
@@ -380,6 +432,12 @@ impl DirCursors {
     fn is_exhausted(&self) -> bool {
         self.cursors.iter().all(|cursor| cursor.head().is_none())
     }
+
+    /// The unopened nodes that the two versions do not share.
+    fn upcoming(&self) -> Vec<Subtree> {
+        let [before, after] = &self.cursors;
+        differing(&before.unopened(), &after.unopened())
+    }
 }
 
 impl Cursor {
@@ -411,15 +469,23 @@ impl Cursor {
         }
     }
 
-    /// Replaces the next node with its children.
-    fn open(&mut self, opener: &mut BlobOpener, prefetched: &HashMap<ChunkId, Fetched>) -> Result<()> {
-        let Some(Item::Node(node)) = self.pop() else {
-            return Ok(());
-        };
-        if node.level > NODE_DEPTH_MAX {
-            return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
-        }
-        match opener.open_dir_node(node.id, prefetched.get(&node.id))? {
+    /// The unopened nodes in name order.
+    fn unopened(&self) -> Vec<Child<'_>> {
+        let nodes = self.stack.iter().rev().filter_map(|item| match item {
+            Item::Node(node) => Some(Child {
+                name: &node.first_name,
+                node: node.id,
+                is_part: true,
+            }),
+            Item::Entry(_) => None,
+        });
+        nodes.collect()
+    }
+
+    /// Replaces the next item, a node at `level`, with its content.
+    fn replace_head(&mut self, opened: DirNode, level: usize) {
+        self.pop();
+        match opened {
             DirNode::Leaf(entries) => {
                 let entries = entries.into_iter().rev();
                 self.stack
@@ -431,12 +497,11 @@ impl Cursor {
                         id: child.id,
                         first_name: child.first_name.to_vec(),
                         entry_count: child.entries,
-                        level: node.level + 1,
+                        level: level + 1,
                     })
                 });
                 self.stack.extend(children);
             }
         }
-        Ok(())
     }
 }

@@ -1,16 +1,17 @@
-//! Walks a tree in name order, prefetching the nodes of upcoming siblings.
+//! Walks a tree in name order, with read-ahead.
 
 use super::{TreeEntry, node_of};
-use crate::{BlobOpener, Fetched, RestoreError, Result, path::join_path};
+use crate::{
+    BlobOpener, RestoreError, Result,
+    path::join_path,
+    read::ahead::{NodesAhead, Subtree},
+};
 use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
 use holdfast_repo::{DirNode, Entry, EntryKind};
-use std::{collections::HashMap, ops::ControlFlow, vec};
-
-/// Number of siblings whose nodes are fetched in one request.
-const PREFETCH_NODES: usize = 32;
+use std::{ops::ControlFlow, vec};
 
 /// Calls `each` for the entries of one directory, in order. `level` is the depth of `node` within the directory's
 /// nodes, where the top node is 1.
@@ -20,15 +21,17 @@ pub fn entries(
     level: usize,
     each: &mut dyn FnMut(Entry),
 ) -> Result<()> {
-    if level > NODE_DEPTH_MAX {
-        return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
-    }
-    let fetched = opener.fetch([node])?;
-    match opener.open_dir_node(node, fetched.get(&node))? {
-        DirNode::Leaf(found) => found.into_iter().for_each(each),
-        DirNode::Index(children) => {
-            for child in children {
-                entries(opener, child.id, level + 1, each)?;
+    let mut nodes = NodesAhead::default();
+    let mut stack = vec![(node, level)];
+    while let Some((node, level)) = stack.pop() {
+        if level > NODE_DEPTH_MAX {
+            return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
+        }
+        let later = stack.iter().rev().map(|(node, _)| Subtree::Top(*node));
+        match nodes.open(opener, node, later)? {
+            DirNode::Leaf(found) => found.into_iter().for_each(&mut *each),
+            DirNode::Index(children) => {
+                stack.extend(children.iter().rev().map(|child| (child.id, level + 1)))
             }
         }
     }
@@ -40,8 +43,6 @@ pub fn entries(
 struct Frame {
     path: Vec<u8>,
     rest: Remaining,
-    /// Prefetched nodes of the next siblings.
-    prefetched: HashMap<ChunkId, Fetched>,
     level: usize,
     depth: usize,
 }
@@ -51,10 +52,55 @@ enum Remaining {
     Nodes(vec::IntoIter<ChunkId>),
 }
 
+impl Frame {
+    fn upcoming(&self) -> impl Iterator<Item = Subtree> {
+        let (entries, nodes): (&[Entry], &[ChunkId]) = match &self.rest {
+            Remaining::Entries(rest) => (rest.as_slice(), &[]),
+            Remaining::Nodes(rest) => (&[], rest.as_slice()),
+        };
+        let subdirectories = entries.iter().filter_map(node_of);
+        subdirectories.chain(nodes.iter().copied()).map(Subtree::Whole)
+    }
+}
+
 /// Visits `start` and everything below it.
 pub fn walk(
     opener: &mut BlobOpener,
     start: TreeEntry,
+    visit: &mut dyn FnMut(TreeEntry) -> ControlFlow<()>,
+) -> Result<ControlFlow<()>> {
+    walk_ahead(
+        opener,
+        &mut NodesAhead::default(),
+        start,
+        std::iter::empty(),
+        visit,
+    )
+}
+
+/// Walks several trees, one after the other.
+pub(super) fn walk_all(
+    opener: &mut BlobOpener,
+    starts: Vec<TreeEntry>,
+    visit: &mut dyn FnMut(TreeEntry) -> ControlFlow<()>,
+) -> Result<()> {
+    let mut nodes = NodesAhead::default();
+    let mut starts = starts.into_iter();
+    while let Some(start) = starts.next() {
+        let later = starts.as_slice().iter().filter_map(|tree| node_of(&tree.entry));
+        if walk_ahead(opener, &mut nodes, start, later.map(Subtree::Whole), visit)?.is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Like [`walk`], for a caller that will open the `later` subtrees afterwards.
+pub(super) fn walk_ahead(
+    opener: &mut BlobOpener,
+    nodes: &mut NodesAhead,
+    start: TreeEntry,
+    later: impl Iterator<Item = Subtree> + Clone,
     visit: &mut dyn FnMut(TreeEntry) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>> {
     let (path, kind) = (start.path.clone(), start.entry.kind.clone());
@@ -68,7 +114,6 @@ pub fn walk(
     let mut stack = vec![Frame {
         path,
         rest: top_node,
-        prefetched: HashMap::new(),
         level: 0,
         depth: 0,
     }];
@@ -81,14 +126,6 @@ pub fn walk(
                 };
                 let path = join_path(&frame.path, &entry.name);
                 let node = node_of(&entry);
-                if let Some(node) = node.filter(|node| !frame.prefetched.contains_key(node)) {
-                    let siblings = rest
-                        .as_slice()
-                        .iter()
-                        .filter_map(node_of)
-                        .take(PREFETCH_NODES - 1);
-                    frame.prefetched = opener.fetch(std::iter::once(node).chain(siblings))?;
-                }
                 let depth = frame.depth + 1;
                 if visit(TreeEntry::new(path.clone(), entry)).is_break() {
                     return Ok(ControlFlow::Break(()));
@@ -104,20 +141,15 @@ pub fn walk(
                     stack.pop();
                     continue;
                 };
-                if !frame.prefetched.contains_key(&node) {
-                    let siblings = rest.as_slice().iter().copied().take(PREFETCH_NODES - 1);
-                    frame.prefetched = opener.fetch(std::iter::once(node).chain(siblings))?;
-                }
                 (frame.path.clone(), node, frame.level + 1, frame.depth)
             }
         };
         if level > NODE_DEPTH_MAX || depth > DIR_DEPTH_MAX {
             return Err(RestoreError::BadTree("directories are nested too deeply").at(&path));
         }
-        // Clone instead of removing: identical directories share a node, so it may be needed again.
-        let fetched = frame.prefetched.get(&node).cloned();
-        let opened = opener
-            .open_dir_node(node, fetched.as_ref())
+        let upcoming = stack.iter().rev().flat_map(Frame::upcoming);
+        let opened = nodes
+            .open(opener, node, upcoming.chain(later.clone()))
             .map_err(|error| error.at(&path))?;
         let rest = match opened {
             DirNode::Leaf(entries) => Remaining::Entries(entries.into_iter()),
@@ -132,7 +164,6 @@ pub fn walk(
         stack.push(Frame {
             path,
             rest,
-            prefetched: HashMap::new(),
             level,
             depth,
         });

@@ -2,18 +2,20 @@
 //!
 //! Nodes are fetched in batches, and leaves that cannot contain a requested name are not read.
 
-use crate::{BlobOpener, Fetched, Result};
+use crate::{
+    BlobOpener, Result,
+    read::ahead::{NodesAhead, Subtree},
+};
 use holdfast_core::ChunkId;
 use holdfast_repo::{DirSearch, Entry, SeekResult};
-use std::collections::HashMap;
 
-/// Number of nodes that are fetched in one request.
+/// Number of nodes that are fetched in one request. It is small, because a search may skip most of them.
 const PREFETCH_NODES: usize = 32;
 
 /// The current position of a search in one directory.
 pub(crate) struct Search {
     names: DirSearch,
-    prefetched: HashMap<ChunkId, Fetched>,
+    nodes: NodesAhead,
 }
 
 impl Search {
@@ -21,7 +23,7 @@ impl Search {
     pub fn new(top: ChunkId) -> Self {
         Self {
             names: DirSearch::new(Some(top)),
-            prefetched: HashMap::new(),
+            nodes: NodesAhead::default(),
         }
     }
 
@@ -36,11 +38,8 @@ impl Search {
     }
 
     fn open(&mut self, opener: &mut BlobOpener, id: ChunkId) -> Result<()> {
-        if !self.prefetched.contains_key(&id) {
-            let siblings = self.names.coming().take(PREFETCH_NODES - 1);
-            self.prefetched = opener.fetch(std::iter::once(id).chain(siblings))?;
-        }
-        let node = opener.open_dir_node(id, self.prefetched.get(&id))?;
+        let siblings = self.names.coming().take(PREFETCH_NODES - 1);
+        let node = self.nodes.open(opener, id, siblings.map(Subtree::Top))?;
         Ok(self.names.opened(node)?)
     }
 }

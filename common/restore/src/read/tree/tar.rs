@@ -1,10 +1,15 @@
 //! Writes a directory of a snapshot as a tar archive in the GNU format.
 
 use super::{Snapshot, TreeEntry, ordered, write_content, write_error};
-use crate::{BlobOpener, Progress, RestoreError, Result, names};
-use holdfast_repo::{Entry, EntryKind};
+use crate::{
+    BlobOpener, Progress, RestoreError, Result,
+    bounds::{ARCHIVE_BYTES_AHEAD, GROUPS_IN_FLIGHT},
+    names,
+    read::ahead::{BlobsAhead, heap_len},
+};
+use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     io::{self, Write},
     ops::ControlFlow,
 };
@@ -78,7 +83,7 @@ impl Snapshot {
         &self,
         opener: &mut BlobOpener,
         path: &[u8],
-        mut exact: Option<Exact<'_>>,
+        exact: Option<Exact<'_>>,
         out: &mut dyn Write,
     ) -> Result<()> {
         let trees = self.trees_below(path);
@@ -96,57 +101,142 @@ impl Snapshot {
                 "the paths of the snapshot's trees are invalid or overlap",
             ));
         }
-        let parents = names(path).len().saturating_sub(1);
-        // The walk borrows `opener`.
-        let mut contents = self.reader.opener()?;
-        for start in starts {
-            let mut written = Ok(());
-            let _ = ordered::walk(opener, start, &mut |found| {
-                written = write_entry(&mut contents, &found, parents, exact.as_mut(), out);
-                if written.is_ok() {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            })?;
-            written?;
-        }
+        let mut archive = Archive {
+            opener: self.reader.opener()?,
+            blobs: BlobsAhead::new(&self.reader, ARCHIVE_BYTES_AHEAD / GROUPS_IN_FLIGHT),
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            raw: Vec::new(),
+            parents: names(path).len().saturating_sub(1),
+            exact,
+        };
+        let mut written = Ok(());
+        let walked = ordered::walk_all(opener, starts, &mut |found| {
+            archive.push(found);
+            written = archive.write_down_to(ARCHIVE_BYTES_AHEAD, out);
+            if written.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        written?;
+        // The entries before a damaged directory are still written.
+        archive.blobs.close_group();
+        archive.write_down_to(0, out)?;
+        walked?;
         out.write_all(&[0; 2 * BLOCK_LEN])
             .map_err(|source| write_error(path, source))
     }
 }
 
-/// Writes one entry under its path without the first `parents` components.
-fn write_entry(
-    opener: &mut BlobOpener,
-    found: &TreeEntry,
+/// The entries between the walk and the output. Their chunks are fetched while they wait.
+struct Archive<'p> {
+    /// The opener for content. The walk has its own.
+    opener: BlobOpener,
+    blobs: BlobsAhead,
+    queue: VecDeque<Member>,
+    queued_bytes: usize,
+    /// A reusable buffer for one chunk.
+    raw: Vec<u8>,
+    /// The number of leading path components that names omit.
     parents: usize,
-    exact: Option<&mut Exact<'_>>,
-    out: &mut dyn Write,
-) -> Result<()> {
-    let TreeEntry { path, entry } = found;
-    let failed = |source| write_error(path, source);
-    let name = names(path).get(parents..).unwrap_or_default().join(&b'/');
-    // The root directory has no name.
-    if name.is_empty() {
-        return Ok(());
-    }
-    if let Some(exact) = exact {
-        exact
-            .progress
-            .add_files(matches!(entry.kind, EntryKind::File { .. }).into());
-        exact.progress.add_bytes(entry.size());
-        if let Some(first) = exact.earlier_name(entry, &name) {
-            return write_headers(entry, &name, Some(&first), out).map_err(failed);
+    exact: Option<Exact<'p>>,
+}
+
+/// An entry of the archive.
+struct Member {
+    found: TreeEntry,
+    name: Vec<u8>,
+    /// The earlier name, if this is a hard link.
+    same_as: Option<Vec<u8>>,
+}
+
+impl Member {
+    /// The chunks that are read ahead. A file with a node of its own is read a region at a time instead.
+    fn chunks(&self) -> &[ChunkRef] {
+        match &self.found.entry.kind {
+            EntryKind::File {
+                content: Content::Inline(chunks),
+                ..
+            } if self.same_as.is_none() => chunks,
+            _ => &[],
         }
-        write_xattrs(entry, out).map_err(failed)?;
     }
-    write_headers(entry, &name, None, out).map_err(failed)?;
-    if let EntryKind::File { size, content, .. } = &entry.kind {
-        write_content(opener, content, *size, path, out)?;
-        pad(*size, out).map_err(failed)?;
+
+    /// Estimates the memory that the member and its blobs take. It counts twice, because a queue may be half empty.
+    fn memory_len(&self) -> usize {
+        let names_len = self.found.path.len() + self.name.len() + self.same_as.as_ref().map_or(0, Vec::len);
+        let content_len: usize = self.chunks().iter().map(|chunk| chunk.len as usize).sum();
+        2 * size_of::<Self>() + heap_len(&self.found.entry) + names_len + content_len
     }
-    Ok(())
+}
+
+impl Archive<'_> {
+    fn push(&mut self, found: TreeEntry) {
+        let name = names(&found.path)
+            .get(self.parents..)
+            .unwrap_or_default()
+            .join(&b'/');
+        // The root directory has no name.
+        if name.is_empty() {
+            return;
+        }
+        let exact = self.exact.as_mut();
+        let same_as = exact.and_then(|exact| exact.earlier_name(&found.entry, &name));
+        let member = Member { found, name, same_as };
+        self.blobs.plan(member.chunks());
+        self.queued_bytes += member.memory_len();
+        self.queue.push_back(member);
+    }
+
+    /// Writes the oldest members, until the others take at most `bytes`.
+    fn write_down_to(&mut self, bytes: usize, out: &mut dyn Write) -> Result<()> {
+        while self.queued_bytes > bytes
+            && let Some(member) = self.queue.pop_front()
+        {
+            self.queued_bytes -= member.memory_len();
+            self.write_member(&member, out)?;
+        }
+        Ok(())
+    }
+
+    fn write_member(&mut self, member: &Member, out: &mut dyn Write) -> Result<()> {
+        let TreeEntry { path, entry } = &member.found;
+        let failed = |source| write_error(path, source);
+        if let Some(exact) = &self.exact {
+            exact
+                .progress
+                .add_files(matches!(entry.kind, EntryKind::File { .. }).into());
+            exact.progress.add_bytes(entry.size());
+            if let Some(first) = member.same_as.as_deref() {
+                return write_headers(entry, &member.name, Some(first), out).map_err(failed);
+            }
+            write_xattrs(entry, out).map_err(failed)?;
+        }
+        write_headers(entry, &member.name, None, out).map_err(failed)?;
+        let EntryKind::File { size, content, .. } = &entry.kind else {
+            return Ok(());
+        };
+        match content {
+            Content::Inline(chunks) => self
+                .write_chunks(chunks, path, out)
+                .map_err(|error| error.at(path))?,
+            Content::Node(_) => write_content(&mut self.opener, content, *size, path, out)?,
+        }
+        pad(*size, out).map_err(failed)
+    }
+
+    fn write_chunks(&mut self, chunks: &[ChunkRef], path: &[u8], out: &mut dyn Write) -> Result<()> {
+        for chunk in chunks {
+            let fetched = self.blobs.take(std::slice::from_ref(chunk))?;
+            let blob = fetched.first().map(|(_, blob)| blob);
+            self.opener.open_data(chunk, blob, &mut self.raw)?;
+            out.write_all(&self.raw)
+                .map_err(|source| write_error(path, source))?;
+        }
+        Ok(())
+    }
 }
 
 /// Writes the entry's portable extended attributes, if any, as a pax header.
