@@ -24,6 +24,7 @@ mod read;
 mod sftp;
 mod step;
 mod store;
+mod transfers;
 
 #[cfg(feature = "buckets")]
 pub use bucket::objects;
@@ -47,3 +48,4 @@ pub use read::{Location, ReadMode, read_places};
 #[cfg(feature = "sftp")]
 pub use sftp::SftpStore;
 pub use store::{Finished, Listed, Space, Store, Upload};
+pub use transfers::{Slot, TRANSFERS_MAX, TransferLimit};

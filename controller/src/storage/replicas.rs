@@ -50,7 +50,7 @@ use crate::{
     secrets::SettingsKeys,
     storage::{audit_copy::IdentitySource, objects, verify::Verify},
 };
-use holdfast_core::{Name, PackId, StoreId, VaultId};
+use holdfast_core::{Name, PackId, StoreId, VaultId, limits};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{ObjectKind, Store};
 use parking_lot::Mutex;
@@ -63,8 +63,10 @@ use tokio::{sync::Notify, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Maximum number of objects in memory for one store at a time.
-const TRANSFERS_MAX: usize = 4;
+/// Number of concurrent transfers for one store on any link. A remote store gets more if its link carries them.
+const TRANSFERS_MIN: usize = 4;
+/// Maximum size of the objects in memory for one store. It fits `TRANSFERS_MIN` packs that exceed their target size.
+const TRANSFER_BYTES_MAX: u64 = 5 * limits::PACK_TARGET as u64;
 
 /// The primary store and all secondary stores. Each secondary store is a `Replica`.
 pub struct StoreSet {

@@ -5,6 +5,7 @@
 //! behave like buckets without the claims of a primary bucket.
 
 mod cases;
+mod copies;
 mod history;
 mod host;
 mod incidents;

@@ -2,7 +2,7 @@
 //! disk was replaced.
 
 use super::{
-    StoreSet, TRANSFERS_MAX, blocking,
+    StoreSet, TRANSFER_BYTES_MAX, TRANSFERS_MIN, blocking,
     objects::{self, Content, Object},
     replica::Replica,
 };
@@ -12,9 +12,9 @@ use crate::{
     storage::{repair::reassemble, verify::Verify},
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, future::join_all, stream};
+use futures::{StreamExt as _, future::join_all};
 use holdfast_core::{StoreId, UnixMillis, VaultId};
-use holdfast_store::{ObjectKind, Store};
+use holdfast_store::{ObjectKind, Store, TRANSFERS_MAX, TransferLimit};
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{Arc, atomic::Ordering},
@@ -204,17 +204,23 @@ impl StoreSet {
             }
         }
         let (packs, roots): (Vec<_>, Vec<_>) = available.into_iter().partition(Object::is_pack);
+        let limit = TransferLimit::new(TRANSFERS_MIN..=TRANSFERS_MAX, TRANSFER_BYTES_MAX);
         for objects in [packs, roots] {
-            let mut reads = stream::iter(objects)
-                .map(|object| async move { (object.vault, self.read_intact(object).await) })
-                .buffer_unordered(TRANSFERS_MAX);
-            while let Some((vault, read)) = reads.next().await {
+            let mut reads = limit.run(objects.into_iter().map(|object: Object| {
+                let read = async move {
+                    self.read_intact(object)
+                        .await
+                        .map(|bytes| bytes.map(|_| object.vault))
+                };
+                (object.len, read)
+            }));
+            while let Some(read) = reads.next().await {
                 // An entry in `bypassed` means that the primary store has rejected a repair. Stop, because fetching the
                 // remaining objects would be pointless.
                 if !self.bypassed.lock().is_empty() {
                     return Ok(());
                 }
-                if read?.is_some() {
+                if let Some(vault) = read? {
                     self.to_refill
                         .lock()
                         .entry(vault)

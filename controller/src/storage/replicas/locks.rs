@@ -8,7 +8,7 @@
 //! `BucketStore::choose` selects it for the calls that follow, and returns whether there is one.
 
 use super::{
-    StoreSet, TRANSFERS_MAX, blocking,
+    StoreSet, TRANSFERS_MIN, blocking,
     objects::{self, Object},
     replica::Replica,
 };
@@ -208,7 +208,7 @@ impl<'a> Locker<'a> {
                 let was_locked = self.lock_genuine(&name, limits::PACK_MAX, is_intact, until).await;
                 (object, was_locked)
             })
-            .buffer_unordered(TRANSFERS_MAX);
+            .buffer_unordered(TRANSFERS_MIN);
         while let Some((object, was_locked)) = locks.next().await {
             if !was_locked? {
                 self.replica.state.lock().note_damage(object.kind);

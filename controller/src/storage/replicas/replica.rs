@@ -4,8 +4,8 @@
 //! `StoreSet` is the set of all stores: the primary store and the secondary ones.
 
 use super::{
-    DAY_MS, StoreSet, TRANSFERS_MAX, blocking, location,
-    objects::{self, Content, Inventory, Locks, Object},
+    DAY_MS, StoreSet, TRANSFER_BYTES_MAX, TRANSFERS_MIN, blocking, location,
+    objects::{self, Content, Inventory, Object},
 };
 use crate::{
     catalog::{
@@ -21,7 +21,7 @@ use holdfast_core::{
     ClusterId, ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId, count_of,
 };
 use holdfast_policy::StoreDocument;
-use holdfast_store::{CredentialSource, ObjectKind, ObjectName, Owner, Store};
+use holdfast_store::{CredentialSource, ObjectKind, ObjectName, Owner, Store, TRANSFERS_MAX, TransferLimit};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
@@ -29,7 +29,10 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::{Notify, OwnedMutexGuard},
+    time::Instant,
+};
 
 /// A store that does not open within this time is considered offline.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,10 +51,12 @@ pub(super) struct Replica {
     pub secret: Option<StoredSecret>,
     settings_keys: Arc<SettingsKeys>,
     pub state: Mutex<ReplicaState>,
-    /// In-memory locks that allow only one copy of an object at a time. Unrelated to a bucket's object locks.
-    pub locks: Locks,
-    /// Limits the number of concurrent copies to this store.
-    pub transfers: Semaphore,
+    /// The in-memory locks of the objects that are being copied. Unrelated to a bucket's object locks.
+    copying: Mutex<HashMap<ObjectKind, Weak<tokio::sync::Mutex<()>>>>,
+    /// Limits the concurrent copies to this store.
+    pub transfers: TransferLimit,
+    /// Signalled when a [`Reservation`] ends.
+    unreserved: Notify,
     /// Held while the store is listed, receives keys, or has its owner file checked or written.
     pub maintenance: Arc<tokio::sync::Mutex<()>>,
     /// Maintains the audit objects; `None` until their task has started.
@@ -68,6 +73,8 @@ pub(super) struct ReplicaState {
     /// The store's objects; `None` before the first listing.
     pub inventory: Option<Inventory>,
     pub bytes: u64,
+    /// The total size of the running writes.
+    reserved_bytes: u64,
     /// When the store was last listed; `None` if it must be listed before it is used.
     pub listed_at: Option<UnixMillis>,
     /// The owner file under which the inventory is valid.
@@ -131,6 +138,19 @@ pub(super) struct FailedRepair {
     pub vault: VaultId,
     pub at: UnixMillis,
     pub reason: String,
+}
+
+/// The part of a store's `capacity` that a running write will use.
+pub(super) struct Reservation<'a> {
+    replica: &'a Replica,
+    len: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.replica.state.lock().reserved_bytes -= self.len;
+        self.replica.unreserved.notify_waiters();
+    }
 }
 
 impl ReplicaState {
@@ -232,6 +252,12 @@ impl Replica {
         settings_keys: Arc<SettingsKeys>,
         damaged: HashSet<ObjectKind>,
     ) -> Self {
+        // Each write to a directory takes a thread, which a hanging file server would block.
+        let transfers_max = if document.is_directory() {
+            TRANSFERS_MIN
+        } else {
+            TRANSFERS_MAX
+        };
         Self {
             id,
             cluster,
@@ -242,8 +268,9 @@ impl Replica {
                 damaged,
                 ..ReplicaState::default()
             }),
-            locks: Locks::default(),
-            transfers: Semaphore::new(TRANSFERS_MAX),
+            copying: Mutex::default(),
+            transfers: TransferLimit::new(TRANSFERS_MIN..=transfers_max, TRANSFER_BYTES_MAX),
+            unreserved: Notify::new(),
             maintenance: Arc::default(),
             audit_copy: tokio::sync::Mutex::default(),
             loaded_at: Instant::now(),
@@ -279,6 +306,40 @@ impl Replica {
             .inventory
             .as_ref()
             .is_some_and(|all| object.is_in(all))
+    }
+
+    /// Waits until no other task is copying the object to this store.
+    pub async fn lock_object(&self, kind: ObjectKind) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut copying = self.copying.lock();
+            copying.retain(|_, lock| lock.strong_count() > 0);
+            let lock = copying.get(&kind).and_then(Weak::upgrade).unwrap_or_default();
+            copying.insert(kind, Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+
+    /// Reserves `len` bytes of the store's `capacity`. Fails only once the running writes have ended, so that the error
+    /// does not cancel objects that fit.
+    pub async fn reserve(&self, len: u64) -> Result<Reservation<'_>> {
+        let capacity = self.document.capacity().unwrap_or(u64::MAX);
+        loop {
+            let unreserved = self.unreserved.notified();
+            {
+                let mut state = self.state.lock();
+                if state.bytes + state.reserved_bytes + len <= capacity {
+                    state.reserved_bytes += len;
+                    return Ok(Reservation { replica: self, len });
+                }
+                if state.reserved_bytes == 0 {
+                    return Err(Error::no_space(
+                        "the store has reached its `capacity`; raise it, or see `holdfastctl store prune`",
+                    ));
+                }
+            }
+            unreserved.await;
+        }
     }
 
     /// The catalog's record of this store; `None` if the store was removed.

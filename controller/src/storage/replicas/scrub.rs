@@ -1,6 +1,6 @@
 //! Rereads a daily share of a secondary store (`Replica`), so that corruption is found and repaired.
 
-use super::{StoreSet, TRANSFERS_MAX, objects::Object, replica::Replica, transfer::Transfer};
+use super::{StoreSet, TRANSFERS_MIN, objects::Object, replica::Replica, transfer::Transfer};
 use crate::{catalog::model::ReplicaChange, error::Result, storage::scrub::Share};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ impl Scrub {
         };
         let (started, mut count) = (Instant::now(), 0);
         while let Some(object) = remaining.last().copied() {
-            if count >= TRANSFERS_MAX && started.elapsed() > STEP_DURATION {
+            if count >= TRANSFERS_MIN && started.elapsed() > STEP_DURATION {
                 return Ok(());
             }
             transfer.pace(object.len).await?;

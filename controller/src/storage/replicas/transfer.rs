@@ -5,7 +5,7 @@
 //! the store has all its packs. An object is *lost* if no store has an intact copy.
 
 use super::{
-    StoreSet, TRANSFERS_MAX, blocking,
+    StoreSet, blocking,
     objects::{self, Content, Object},
     replica::{FailedRepair, Replica},
 };
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, HasKind as _, PackId, UnixMillis, VaultId, limits};
 use holdfast_fs::Disk;
-use holdfast_store::{Finished, ObjectKind, Space, Store};
+use holdfast_store::{Finished, ObjectKind, Slot, Space, Store, TRANSFERS_MAX};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -63,6 +63,13 @@ pub(super) enum Copied {
     Lost,
     /// The store's copy is damaged, and an upload does not repair it.
     Unrepaired,
+}
+
+/// The state of an object whose turn has come.
+enum Turn {
+    /// Nothing needs to be sent, or can be.
+    Settled(Copied),
+    Ready(Slot),
 }
 
 /// The number of key objects that every store should have.
@@ -227,9 +234,17 @@ impl<'a> Transfer<'a> {
     }
 
     async fn copy_all(&self, objects: impl Iterator<Item = Object> + Send) -> Result<Skipped> {
+        // Only one object waits for its turn, so that an acknowledgement does not queue behind a backlog.
         let mut copies = stream::iter(objects)
-            .map(|object| async move { (object, self.copy(object).await) })
-            .buffer_unordered(TRANSFERS_MAX);
+            .then(|object: Object| async move { (object, self.wait_for_turn(object).await) })
+            .map(|(object, turn): (Object, Result<Turn>)| async move {
+                match turn {
+                    Ok(turn) => (object, self.copy_in_turn(object, turn).await),
+                    Err(error) => (object, Err(error)),
+                }
+            })
+            .buffer_unordered(TRANSFERS_MAX)
+            .boxed();
         let mut skipped = Skipped::default();
         while let Some((object, copied)) = copies.next().await {
             match copied? {
@@ -246,26 +261,40 @@ impl<'a> Transfer<'a> {
 
     /// Copies one object, unless the store has it.
     pub async fn copy(&self, object: Object) -> Result<Copied> {
+        let turn = self.wait_for_turn(object).await?;
+        self.copy_in_turn(object, turn).await
+    }
+
+    /// Waits for bandwidth, and then for a slot, so that a throttled copy keeps no slot from an acknowledgement.
+    async fn wait_for_turn(&self, object: Object) -> Result<Turn> {
         if self.replica.has(&object) {
-            return Ok(Copied::Stored);
+            return Ok(Turn::Settled(Copied::Stored));
         }
         let pack = object.is_pack().then_some(PackId(object.hash));
         let catalog = &self.sites.catalog;
         if let Some(pack) = pack
             && catalog.view().pack_damage(object.vault, pack)?.is_some()
         {
-            return Ok(Copied::Lost);
+            return Ok(Turn::Settled(Copied::Lost));
         }
         let failed_at = (self.replica.state.lock().unrepaired.get(&object.kind)).map(|repair| repair.at);
         if failed_at.is_some_and(|at| catalog.now().abs_diff(at) < REPAIR_INTERVAL_MS) {
-            return Ok(Copied::Unrepaired);
+            return Ok(Turn::Settled(Copied::Unrepaired));
         }
         self.pace(object.len).await?;
-        let _guard = self.replica.locks.lock(&object).await;
+        Ok(Turn::Ready(self.replica.transfers.admit(object.len).await))
+    }
+
+    async fn copy_in_turn(&self, object: Object, turn: Turn) -> Result<Copied> {
+        let mut slot = match turn {
+            Turn::Settled(copied) => return Ok(copied),
+            Turn::Ready(slot) => slot,
+        };
+        let _guard = self.replica.lock_object(object.kind).await;
         if self.replica.has(&object) {
             return Ok(Copied::Stored);
         }
-        let _permit = self.replica.transfers.acquire().await;
+        let pack = object.is_pack().then_some(PackId(object.hash));
         // An examination shows whether a failure concerns only this pack, which is then recorded and skipped.
         let read = self.sites.read_intact(object).await;
         let Some(bytes) = read.inspect_err(|_| self.sites.suspects.lock().extend(pack))? else {
@@ -275,6 +304,7 @@ impl<'a> Transfer<'a> {
             return self.repair(object, bytes).await;
         }
         self.write(object.kind, object.vault, bytes).await?;
+        slot.mark_complete();
         Ok(Copied::Stored)
     }
 
@@ -309,17 +339,7 @@ impl<'a> Transfer<'a> {
 
     pub async fn write(&self, kind: ObjectKind, vault: VaultId, bytes: Bytes) -> Result<()> {
         let len = bytes.len() as u64;
-        let used = self.replica.state.lock().bytes;
-        if self
-            .replica
-            .document
-            .capacity()
-            .is_some_and(|capacity| used + len > capacity)
-        {
-            return Err(Error::no_space(
-                "the store has reached its `capacity`; raise it, or see `holdfastctl store prune`",
-            ));
-        }
+        let _reservation = self.replica.reserve(len).await?;
         // Small objects may use the reserve, so that a full store still records deletions and keys.
         if matches!(kind, ObjectKind::Pack(_)) && self.store.directory().is_some() {
             let Space { total, free } = self.store.space().await?;

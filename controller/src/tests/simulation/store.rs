@@ -28,6 +28,8 @@ pub struct State {
     pub is_locked: bool,
     pub latency: Duration,
     pub requests: u64,
+    /// The length of the longest chain of replacing writes in which each started after the previous one had finished.
+    pub serial_writes: u64,
 }
 
 impl State {
@@ -221,7 +223,12 @@ impl Upload for SimulatedUpload {
     }
 
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<()> {
-        self.store.request(|_| Ok(())).await?;
+        let chain = self.store.state().serial_writes + 1;
+        let write = |state: &mut State| {
+            state.serial_writes = state.serial_writes.max(chain);
+            Ok(())
+        };
+        self.store.request(write).await?;
         self.store.insert(name.clone(), self.bytes);
         Ok(())
     }
