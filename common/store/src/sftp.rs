@@ -4,18 +4,20 @@
 mod access;
 mod directory;
 mod files;
+mod handles;
 mod probe;
 mod session;
 mod ssh;
 
 use crate::{
     Area, CredentialSource, Finished, Listed, ObjectName, Owner, OwnerStamp, Space, Store, StoreError,
-    Upload, owner::OWNER,
+    TRANSFERS_MAX, Upload, owner::OWNER,
 };
 use access::Access;
 use async_trait::async_trait;
 use bytes::Bytes;
 use directory::Directory;
+use futures::future::{join, try_join};
 use holdfast_core::{ClusterId, StoreId};
 use parking_lot::Mutex;
 pub(crate) use probe::SftpLocation;
@@ -28,8 +30,8 @@ use std::{
 use tokio::{sync::Semaphore, time::Instant};
 
 const SCHEME: &str = "sftp://";
-/// Maximum number of concurrent operations. It bounds the pending requests and the files that are open on the server.
-const OPERATIONS_MAX: usize = 32;
+/// Maximum number of concurrent operations. It bounds the pending requests, and leaves some beside those of a copy.
+const OPERATIONS_MAX: usize = TRANSFERS_MAX + 32;
 /// How long an offline restore waits for a server that has become unreachable.
 const OUTAGE_MAX: Duration = Duration::from_secs(300);
 /// After a failed connection attempt, its error is reused for this long. Servers block clients that retry quickly.
@@ -162,19 +164,13 @@ impl SftpStore {
     }
 
     async fn write(&self, name: &str, body: &Bytes, replaces: bool) -> Result<Finished> {
-        self.run(|directory| async move {
-            directory.check_online(self.id).await?;
-            directory.write(name, body, replaces).await
-        })
-        .await
+        self.run(|directory| async move { directory.write(Some(self.id), name, body, replaces).await })
+            .await
     }
 
     /// Only the store's owner calls this, and does so regularly. It is therefore also the time to clean up.
     async fn write_owner(&self, text: String) -> Result<()> {
-        let cleaned = self.run(|directory| async move {
-            directory.check_online(self.id).await?;
-            directory.remove_stale_uploads().await
-        });
+        let cleaned = self.run(|directory| async move { directory.remove_stale_uploads(self.id).await });
         if let Err(error) = cleaned.await {
             tracing::debug!(%error, "interrupted uploads could not be removed");
         }
@@ -252,8 +248,12 @@ impl Store for SftpStore {
 
     async fn owner(&self) -> Result<Owner> {
         self.run(|directory| async move {
-            let text = directory.read_small(OWNER, Owner::FILE_MAX).await?;
-            directory.check_online(self.id).await?;
+            let read = directory.read_small(OWNER, Owner::FILE_MAX);
+            let (text, ()) = try_join(read, directory.check_online(self.id)).await?;
+            // Only a later check shows that the file is not missing because the disk was just unmounted.
+            if text.is_none() {
+                directory.check_online(self.id).await?;
+            }
             Ok(text.map_or(Owner::Nobody, |text| Owner::parse(&text)))
         })
         .await
@@ -334,8 +334,8 @@ impl Store for SftpStore {
 
     async fn space(&self) -> Result<Space> {
         self.run(|directory| async move {
-            directory.check_online(self.id).await?;
-            directory.space().await
+            let (online, space) = join(directory.check_online(self.id), directory.space()).await;
+            online.and(space)
         })
         .await
     }

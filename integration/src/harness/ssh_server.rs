@@ -2,6 +2,7 @@
 
 use super::{Process, free_port, stdout_of, unpacked::Unpacked};
 use crate::wait;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::{
     fs,
     net::TcpStream,
@@ -105,6 +106,16 @@ impl SshServer {
             TcpStream::connect(("127.0.0.1", port)).ok()
         });
         Self { process, dir, port }
+    }
+
+    /// Limits the file descriptors of each later session.
+    pub fn limit_open_files(&self, count: u64) {
+        let pid = Pid::from_raw(self.process.pid() as i32).expect("a process ID");
+        let limit = Rlimit {
+            current: Some(count),
+            maximum: Some(count),
+        };
+        prlimit(Some(pid), Resource::Nofile, limit).expect("to limit the server");
     }
 
     /// A path in the directory in which SFTP sessions start.

@@ -1,15 +1,18 @@
 //! The store's directory on the server, as seen through one session: the marker, durable writes, reads and listings.
 
 use super::{
-    files::{Entry, TemporaryPath, optional},
-    session::{Failure, Session},
+    files::{Entry, RemoteFile, TemporaryPath, optional},
+    session::{Failure, Outcome, Session},
 };
 use crate::{
     Area, Finished, Listed, MARKER, ObjectName, Space, StoreError,
     layout::{self, TMP, UPLOAD_PREFIX, is_foreign, is_layout_dir, marker_hint},
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{
+    FutureExt as _,
+    future::{join, try_join, try_join_all},
+};
 use holdfast_core::StoreId;
 use openssh_sftp_client_lowlevel::{Extensions, SftpErrorKind};
 use std::{
@@ -20,14 +23,26 @@ use std::{
 
 /// A temporary file that has not changed for this long belongs to an interrupted upload.
 const UPLOAD_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Number of directories that are read concurrently.
-const CONCURRENT_DIRS: usize = 8;
+/// Initial and maximum number of directories that are read concurrently. The number grows by the given factor while
+/// they hold too few objects to fill a page.
+const CONCURRENT_DIRS_MIN: usize = 8;
+const CONCURRENT_DIRS_MAX: usize = 128;
+const CONCURRENT_DIRS_GROWTH: usize = 4;
 /// The flag of `statvfs@openssh.com` for a read-only file system.
 const READ_ONLY: u64 = 1;
 /// After a failed write, a file system counts as full if less than this is free in addition to the object's size.
 const FULL_MARGIN: u64 = 1 << 20;
 
 type Result<T> = std::result::Result<T, StoreError>;
+
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    /// The directory could not be confirmed to hold the expected store.
+    #[error(transparent)]
+    Marker(#[from] StoreError),
+    #[error(transparent)]
+    Request(#[from] Failure),
+}
 
 #[derive(Clone)]
 pub(super) struct Directory {
@@ -64,21 +79,22 @@ impl Directory {
 
     /// Reads the beginning of a small file in the store's root.
     pub async fn read_small(&self, name: &str, max: usize) -> Result<Option<Vec<u8>>> {
-        let read = async { self.session.open(&self.path(name)).await?.read(0, max).await };
-        optional(read.await).map_err(self.failed("reading", name))
+        let read = async { self.session.open(&self.path(name)).await?.read_start(max).await };
+        optional(read.boxed().await).map_err(self.failed("reading", name))
     }
 
     /// Checks that a store can be created here. Ignores the entries that an interrupted [`Self::create`] leaves.
     pub async fn check_creatable(&self) -> Result<()> {
         self.check_extensions()?;
         let parent = self.root.parent().filter(|parent| *parent != Path::new(""));
-        let exists = self.session.is_dir(parent.unwrap_or(&self.root)).await;
+        let exists = self.session.is_dir(parent.unwrap_or(&self.root));
+        let (exists, entries) = join(exists, self.entries("")).await;
         if !exists.map_err(self.failed("looking up", "the parent directory"))? {
             return Err(self.unusable(
                 "its parent directory does not exist; a path below the home directory starts with /~/".into(),
             ));
         }
-        for entry in self.entries("").await? {
+        for entry in entries? {
             let is_ours = entry.is_dir && (entry.name == TMP || is_layout_dir(&entry.name));
             let is_leftover =
                 |entry: &Entry| entry.name.starts_with(UPLOAD_PREFIX) || is_foreign(entry.name.as_ref());
@@ -97,21 +113,23 @@ impl Directory {
     /// Creates the store's directories and, as the last step, its marker.
     pub async fn create(&self, id: StoreId) -> Result<()> {
         let created = async {
+            let mut changed = vec![self.root.to_path_buf()];
             if !self.session.is_dir(&self.root).await? {
                 self.session.ensure_dir(&self.root).await?;
-                self.session
-                    .sync_dir(self.root.parent().unwrap_or(&self.root))
-                    .await?;
+                changed.push(self.root.parent().unwrap_or(&self.root).to_path_buf());
             }
+            let mut creations = vec![self.ensure_dir(TMP)];
             for area in Area::ALL {
-                self.session.ensure_dir(&self.path(area.dir())).await?;
+                creations.push(self.ensure_dir(area.dir()));
             }
-            Ok(())
+            try_join_all(creations).await?;
+            self.session.sync_dirs(&changed).await
         };
         created
+            .boxed()
             .await
             .map_err(self.failed("creating", "the store's directories"))?;
-        self.write(MARKER, &layout::marker_text(id).into(), false)
+        self.write(None, MARKER, &layout::marker_text(id).into(), false)
             .await
             .map(drop)
     }
@@ -131,30 +149,47 @@ impl Directory {
         ))
     }
 
-    /// Durably writes the file `name`. An existing file is kept unless `replaces` is set.
-    pub async fn write(&self, name: &str, body: &Bytes, replaces: bool) -> Result<Finished> {
+    /// Durably writes the file `name`. An existing file is kept unless `replaces` is set. `id` is the store that the
+    /// directory must hold, unless it is being created.
+    pub async fn write(
+        &self,
+        id: Option<StoreId>,
+        name: &str,
+        body: &Bytes,
+        replaces: bool,
+    ) -> Result<Finished> {
         self.check_extensions()?;
         let mut temporary = TemporaryPath {
             session: &self.session,
             path: self.path(&format!("{TMP}/{UPLOAD_PREFIX}{}", StoreId::generate())),
             is_gone: false,
         };
-        let failure = match self.write_through(&temporary.path, name, body, replaces).await {
+        let outcome = self
+            .write_through(id, &temporary.path, name, body, replaces)
+            .boxed()
+            .await;
+        let error = match outcome {
             Ok(finished) => {
                 temporary.is_gone = true;
                 return Ok(finished);
             }
-            Err(failure) => failure,
+            Err(error) => error,
         };
         // A directory may have been removed.
         self.session.synced_dirs.lock().clear();
         // SFTP version 3 has no status for a full disk.
-        let is_full = matches!(failure, Failure::Refused(SftpErrorKind::Failure, _))
-            && self
-                .space()
-                .await
-                .is_ok_and(|space| space.free < body.len() as u64 + FULL_MARGIN);
+        let is_full = matches!(
+            error,
+            WriteError::Request(Failure::Refused(SftpErrorKind::Failure, _))
+        ) && self
+            .space()
+            .await
+            .is_ok_and(|space| space.free < body.len() as u64 + FULL_MARGIN);
         temporary.is_gone = optional(self.session.remove(&temporary.path).await).is_ok();
+        let failure = match error {
+            WriteError::Marker(error) => return Err(error),
+            WriteError::Request(failure) => failure,
+        };
         let path = PathBuf::from(&*self.location);
         Err(match failure {
             _ if is_full => StoreError::NoSpace {
@@ -169,47 +204,86 @@ impl Directory {
         })
     }
 
+    /// Fills the temporary file while the marker is read. Nothing else is changed before the marker is confirmed.
     async fn write_through(
         &self,
+        id: Option<StoreId>,
         temporary: &Path,
         name: &str,
         body: &Bytes,
         replaces: bool,
-    ) -> std::result::Result<Finished, Failure> {
-        let (session, path) = (&self.session, self.path(name));
-        let parent = name.rsplit_once('/').map_or("", |(parent, _)| parent);
-        self.ensure_durable_dir(parent).await?;
+    ) -> std::result::Result<Finished, WriteError> {
+        let session = &self.session;
+        let path = self.path(name);
+        let new_dirs = self.unsynced_dirs_above(name);
+        let prepare = async {
+            self.check_expected(id).await?;
+            for dir in &new_dirs {
+                self.ensure_dir(dir).await?;
+            }
+            Ok::<_, WriteError>(())
+        };
+        let upload = async {
+            let is_needed = replaces || session.file_len(&path).await?.is_none();
+            if is_needed {
+                let file = self.create_temporary(id, temporary).await?;
+                file.write_durably(body).await?;
+            }
+            Ok::<_, WriteError>(is_needed)
+        };
+        let ((), is_uploaded) = try_join(prepare, upload).await?;
         let mut finished = Finished::AlreadyThere;
-        if replaces || session.file_len(&path).await?.is_none() {
-            self.ensure_durable_dir(TMP).await?;
-            session.create(temporary).await?.write_durably(body).await?;
+        if is_uploaded {
             match session.rename(temporary, &path, replaces).await {
                 Ok(()) => finished = Finished::Created,
                 // A concurrent upload created the file first.
                 Err(Failure::Refused(..)) if !replaces && session.file_len(&path).await?.is_some() => {
                     session.remove(temporary).await?;
                 }
-                Err(failure) => return Err(failure),
+                Err(failure) => return Err(failure.into()),
             }
         }
-        // Sync even if the file existed: an earlier upload may have been interrupted before its sync.
-        session.sync_dir(&self.path(parent)).await?;
+        // Sync even if the file and its directories existed: an earlier upload may have been interrupted before its sync.
+        let mut changed = vec![self.path(parent_of(name))];
+        changed.extend(new_dirs.iter().map(|dir| self.path(parent_of(dir))));
+        session.sync_dirs(&changed).await?;
+        session.synced_dirs.lock().extend(new_dirs);
         Ok(finished)
     }
 
-    /// Creates a directory of the store and those above it, and syncs their parents.
-    async fn ensure_durable_dir(&self, dir: &str) -> std::result::Result<(), Failure> {
-        if self.session.synced_dirs.lock().contains(dir) {
-            return Ok(());
+    /// Creates a temporary file, and its directory if a copy of the store has omitted that.
+    async fn create_temporary(
+        &self,
+        id: Option<StoreId>,
+        path: &Path,
+    ) -> std::result::Result<RemoteFile, WriteError> {
+        match self.session.create(path).await {
+            Err(Failure::Refused(..)) => {}
+            file => return Ok(file?),
         }
-        let mut path = self.root.to_path_buf();
-        for part in dir.split_terminator('/') {
-            self.session.ensure_dir(&path.join(part)).await?;
-            self.session.sync_dir(&path).await?;
-            path.push(part);
+        self.check_expected(id).await?;
+        self.ensure_dir(TMP).await?;
+        Ok(self.session.create(path).await?)
+    }
+
+    async fn check_expected(&self, id: Option<StoreId>) -> Result<()> {
+        match id {
+            Some(id) => self.check_online(id).await,
+            None => Ok(()),
         }
-        self.session.synced_dirs.lock().insert(dir.to_owned());
-        Ok(())
+    }
+
+    async fn ensure_dir(&self, dir: &str) -> Outcome<()> {
+        self.session.ensure_dir(&self.path(dir)).await
+    }
+
+    /// The directories in the path `name` that are not known to exist durably, outermost first.
+    fn unsynced_dirs_above(&self, name: &str) -> Vec<String> {
+        let synced = self.session.synced_dirs.lock();
+        name.match_indices('/')
+            .map(|(end, _)| name[..end].to_owned())
+            .filter(|dir| !synced.contains(dir))
+            .collect()
     }
 
     /// Durably deletes a file. Deleting a missing file succeeds.
@@ -224,9 +298,11 @@ impl Directory {
 
     /// Removes the temporary files of interrupted uploads. If the clocks differ so much that a running upload loses its
     /// file, that upload fails and is repeated.
-    pub async fn remove_stale_uploads(&self) -> Result<()> {
+    pub async fn remove_stale_uploads(&self, id: StoreId) -> Result<()> {
+        let (online, entries) = join(self.check_online(id), self.entries(TMP)).await;
+        online?;
         let now = holdfast_core::unix_millis(holdfast_core::now()) / 1000;
-        for entry in self.entries(TMP).await? {
+        for entry in entries? {
             let is_stale = |modified| u64::from(modified) + UPLOAD_AGE_MAX.as_secs() < now;
             if entry.name.starts_with(UPLOAD_PREFIX) && entry.modified.is_some_and(is_stale) {
                 let name = format!("{TMP}/{}", entry.name);
@@ -253,9 +329,19 @@ impl Directory {
         select: impl Fn(u64) -> Result<(u64, usize)>,
     ) -> Result<Bytes> {
         let path = self.path(name.as_str());
-        let (object_len, file) = futures::join!(self.head(id, name), self.session.open(&path));
-        let (offset, len) = select(object_len?.ok_or_else(|| StoreError::NotFound(name.clone()))?)?;
-        match async { file?.read(offset, len).await }.await {
+        let (found, file) = join(self.session.file_len(&path), self.session.open(&path)).await;
+        let Ok(Some(object_len)) = found else {
+            // The marker needs a handle too.
+            drop(file);
+            if let Err(failure) = found {
+                return Err(self.read_error(id, name, failure).await);
+            }
+            self.check_online(id).await?;
+            return Err(StoreError::NotFound(name.clone()));
+        };
+        let (offset, len) = select(object_len)?;
+        let read = async move { file?.read(offset, len).await }.await;
+        match read {
             Ok(body) if body.len() == len => Ok(body.into()),
             Ok(body) => Err(StoreError::Short {
                 name: name.clone(),
@@ -283,7 +369,7 @@ impl Directory {
         }
     }
 
-    /// Lists the objects that follow `after`. Stops at the end of the directory in which `limit` is reached.
+    /// Lists the objects that follow `after`. Stops at the end of a directory once `limit` is reached.
     pub async fn list(&self, area: Area, after: Option<&ObjectName>, limit: usize) -> Result<Vec<Listed>> {
         let mut dirs = vec![area.dir().to_owned()];
         if area.is_nested() {
@@ -294,14 +380,17 @@ impl Directory {
                 .filter(|dir| dir.as_str() >= first && is_layout_dir(dir))
                 .collect();
         }
-        let mut listings = stream::iter(dirs)
-            .map(|dir| self.objects_in(dir))
-            .buffered(CONCURRENT_DIRS);
         let mut listed = Vec::new();
-        while listed.len() < limit
-            && let Some(objects) = listings.try_next().await?
-        {
-            listed.extend(objects.into_iter().filter(|object| Some(&object.name) > after));
+        let mut concurrency = CONCURRENT_DIRS_MIN;
+        while listed.len() < limit && !dirs.is_empty() {
+            let mut listings = Vec::new();
+            for dir in dirs.drain(..concurrency.min(dirs.len())) {
+                listings.push(self.objects_in(dir));
+            }
+            for objects in try_join_all(listings).await? {
+                listed.extend(objects.into_iter().filter(|object| Some(&object.name) > after));
+            }
+            concurrency = CONCURRENT_DIRS_MAX.min(concurrency * CONCURRENT_DIRS_GROWTH);
         }
         Ok(listed)
     }
@@ -368,7 +457,7 @@ impl Directory {
         } else {
             dir
         };
-        let entries = self.session.entries(&self.path(dir)).await;
+        let entries = self.session.entries(&self.path(dir)).boxed().await;
         entries.map_err(self.failed("listing", subject))
     }
 
@@ -395,4 +484,9 @@ impl Directory {
         let path = PathBuf::from(&*self.location);
         StoreError::Conflict { path, reason }
     }
+}
+
+/// The directory of a path that is relative to the store.
+fn parent_of(name: &str) -> &str {
+    name.rsplit_once('/').map_or("", |(parent, _)| parent)
 }

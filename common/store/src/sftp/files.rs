@@ -1,10 +1,18 @@
-//! File operations on an SFTP session. Reads and writes are pipelined, so that latency does not limit throughput.
+//! File operations on an SFTP session. Independent requests are sent together, so that latency does not limit
+//! throughput. A request that depends on another waits for its response, because a server may reorder requests.
 
-use super::session::{Failure, Outcome, Session};
+use super::{
+    handles::{HANDLES_MAX, Permit},
+    session::{Failure, Outcome, Session},
+};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::{join, try_join_all},
+    stream,
+};
 use openssh_sftp_client_lowlevel::{
-    CreateFlags, Data, FileAttrs, FileType, HandleOwned, OpenOptions, SftpErrorKind, Statvfs,
+    CreateFlags, Data, FileAttrs, FileType, HandleOwned, NameEntry, OpenOptions, SftpErrorKind, Statvfs,
 };
 use std::{
     borrow::Cow,
@@ -18,6 +26,11 @@ const BLOCK_LEN: usize = 32 * 1024;
 const BLOCKS_IN_FLIGHT: usize = 64;
 /// Maximum number of entries that are read from one directory.
 const ENTRIES_MAX: usize = 10_000_000;
+/// Initial and maximum number of pending requests for a directory's entries. OpenSSH returns 100 entries for each.
+const ENTRY_REQUESTS_MIN: usize = 4;
+const ENTRY_REQUESTS_MAX: usize = 32;
+/// Maximum number of attempts to open a file. Each refusal lowers the number of open files.
+const OPEN_ATTEMPTS_MAX: usize = HANDLES_MAX;
 
 /// An entry of a directory.
 pub(super) struct Entry {
@@ -33,7 +46,8 @@ pub(super) struct Entry {
 pub(super) struct RemoteFile {
     session: Arc<Session>,
     handle: HandleOwned,
-    is_closed: bool,
+    /// `None` once the file is being closed.
+    permit: Option<Permit>,
 }
 
 /// The path of a temporary file. Dropping it removes the file without waiting, so that a cancelled upload leaves nothing.
@@ -56,6 +70,7 @@ impl Drop for TemporaryPath<'_> {
     }
 }
 
+#[derive(Clone, Copy)]
 enum OpenMode {
     Read,
     Create,
@@ -64,20 +79,21 @@ enum OpenMode {
 
 impl Session {
     pub async fn open(self: &Arc<Self>, path: &Path) -> Outcome<RemoteFile> {
-        self.open_as(path.to_owned(), OpenMode::Read).await
+        self.open_as(path, OpenMode::Read).await
     }
 
     /// Creates a file that must not exist yet.
     pub async fn create(self: &Arc<Self>, path: &Path) -> Outcome<RemoteFile> {
-        self.open_as(path.to_owned(), OpenMode::Create).await
+        self.open_as(path, OpenMode::Create).await
     }
 
-    /// Runs in a separate task, so that the handle is closed even if the caller is cancelled.
-    async fn open_as(self: &Arc<Self>, path: PathBuf, mode: OpenMode) -> Outcome<RemoteFile> {
-        let session = Arc::clone(self);
-        let task = tokio::spawn(async move {
-            let (path, options) = (Cow::Owned(path), OpenOptions::new());
-            let opened = session.call(|requests, id| {
+    async fn open_as(self: &Arc<Self>, path: &Path, mode: OpenMode) -> Outcome<RemoteFile> {
+        let mut attempts = 0;
+        loop {
+            let permit = self.watch(self.handles.acquire()).await?;
+            let response = self.send(|requests, id| {
+                let path = Cow::Borrowed(path);
+                let options = OpenOptions::new();
                 let sent = match mode {
                     OpenMode::List => requests.send_opendir_request(id, path),
                     OpenMode::Read => requests.send_open_file_request(id, options.read(true).open(path)),
@@ -89,15 +105,34 @@ impl Session {
                     }
                 };
                 Ok(sent?.wait())
+            })?;
+            // A separate task receives the handle, so that it is closed even if the caller is cancelled.
+            let session = Arc::clone(self);
+            let task = tokio::spawn(async move {
+                let opened = session.receive(response).await;
+                match opened {
+                    Ok(handle) => Ok(RemoteFile {
+                        session,
+                        handle,
+                        permit: Some(permit),
+                    }),
+                    Err(failure) => Err((failure, permit)),
+                }
             });
-            let handle = opened.await?;
-            Ok(RemoteFile {
-                session,
-                handle,
-                is_closed: false,
-            })
-        });
-        task.await.map_err(|error| self.fail(error.to_string()))?
+            let (failure, permit) = match task.await.map_err(|error| self.fail(error.to_string()))? {
+                Ok(file) => {
+                    self.handles.note_success();
+                    return Ok(file);
+                }
+                Err(refusal) => refusal,
+            };
+            attempts += 1;
+            let may_lack_handles = matches!(failure, Failure::Refused(SftpErrorKind::Failure, _))
+                && self.handles.note_refusal(permit);
+            if !may_lack_handles || attempts == OPEN_ATTEMPTS_MAX {
+                return Err(failure);
+            }
+        }
     }
 
     /// Returns the length of a regular file, or `None` if there is none at this path.
@@ -126,21 +161,18 @@ impl Session {
 
     /// Returns the entries of a directory, sorted by name. A missing directory counts as empty.
     pub async fn entries(self: &Arc<Self>, path: &Path) -> Outcome<Vec<Entry>> {
-        let Some(dir) = optional(self.open_as(path.to_owned(), OpenMode::List).await)? else {
+        let Some(dir) = optional(self.open_as(path, OpenMode::List).await)? else {
             return Ok(Vec::new());
         };
-        let (mut entries, mut count) = (Vec::new(), 0);
+        let mut entries: Vec<Entry> = Vec::new();
+        let mut count = 0;
+        let mut requests = ENTRY_REQUESTS_MIN;
         while count <= ENTRIES_MAX {
-            let handle = Cow::Borrowed(&*dir.handle);
-            let batch = self.call(|requests, id| Ok(requests.send_readdir_request(id, handle)?.wait()));
-            let batch = batch.await?;
-            if batch.is_empty() {
-                entries.sort_unstable_by(|a: &Entry, b| a.name.cmp(&b.name));
-                entries.dedup_by(|a, b| a.name == b.name);
-                return Ok(entries);
-            }
-            count += batch.len();
-            for entry in batch {
+            // The batches may arrive in any order, so those after an empty one count too.
+            let batches = try_join_all((0..requests).map(|_| dir.read_entries())).await?;
+            let is_finished = batches.iter().any(|batch| batch.is_empty());
+            for entry in batches.into_iter().flatten() {
+                count += 1;
                 let name = entry.filename.to_string_lossy().into_owned();
                 if matches!(name.as_str(), "" | "." | "..") || name.contains('/') {
                     continue;
@@ -152,6 +184,12 @@ impl Session {
                     modified: entry.attrs.get_time().map(|(_, modified)| modified.into_raw()),
                 });
             }
+            if is_finished {
+                entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+                entries.dedup_by(|a, b| a.name == b.name);
+                return Ok(entries);
+            }
+            requests = ENTRY_REQUESTS_MAX.min(requests * 2);
         }
         Err(self.fail("a directory listing does not end"))
     }
@@ -163,8 +201,11 @@ impl Session {
                 .send_mkdir_request(id, path.into(), FileAttrs::new())?
                 .wait())
         });
-        match created.await {
-            Err(Failure::Refused(..)) if self.is_dir(path).await? => Ok(()),
+        let (created, found) = join(created, self.is_dir(path)).await;
+        let was_found = found.unwrap_or(false);
+        match created {
+            // Another upload may have created it between the two requests.
+            Err(Failure::Refused(..)) if was_found || self.is_dir(path).await? => Ok(()),
             outcome => outcome,
         }
     }
@@ -174,7 +215,7 @@ impl Session {
         let dir = match self.open(path).await {
             // ProFTPD opens no directory as a file. A directory that can be listed is not refused for its permissions.
             Err(Failure::Refused(SftpErrorKind::PermDenied, _)) => {
-                return self.open_as(path.to_owned(), OpenMode::List).await.map(drop);
+                return self.open_as(path, OpenMode::List).await.map(drop);
             }
             dir => dir?,
         };
@@ -183,6 +224,15 @@ impl Session {
             Err(Failure::Refused(SftpErrorKind::BadMessage | SftpErrorKind::OpUnsupported, _)) => Ok(()),
             outcome => outcome,
         }
+    }
+
+    /// Like [`Self::sync_dir`], for several directories at once.
+    pub async fn sync_dirs(self: &Arc<Self>, paths: &[PathBuf]) -> Outcome<()> {
+        let mut syncs = Vec::new();
+        for path in paths {
+            syncs.push(self.sync_dir(path));
+        }
+        try_join_all(syncs).await.map(drop)
     }
 
     pub async fn remove(&self, path: &Path) -> Outcome<()> {
@@ -231,26 +281,59 @@ impl RemoteFile {
         Ok(body)
     }
 
+    /// Reads the first `max` bytes. The file's length is requested too, which saves a request for its end.
+    pub async fn read_start(&self, max: usize) -> Outcome<Vec<u8>> {
+        let stat = self.session.call(|requests, id| {
+            let handle = Cow::Borrowed(&*self.handle);
+            Ok(requests.send_fstat_request(id, handle)?.wait())
+        });
+        let (attributes, first) = join(stat, self.read_some(0, max.clamp(1, BLOCK_LEN))).await;
+        let file_len = attributes.ok().and_then(|attributes| attributes.get_size());
+        let mut body = first?;
+        body.truncate(max);
+        if !body.is_empty() && file_len != Some(body.len() as u64) {
+            let rest = self.read(body.len() as u64, max - body.len()).await?;
+            body.extend_from_slice(&rest);
+        }
+        Ok(body)
+    }
+
     /// A server may return less than was requested, so the rest is requested again.
     async fn read_block(&self, offset: u64, len: usize) -> Outcome<Vec<u8>> {
-        let mut block = Vec::with_capacity(len);
-        while block.len() < len {
-            let (position, rest) = (offset + block.len() as u64, len - block.len());
-            let read = self.session.call(|requests, id| {
-                let handle = Cow::Borrowed(&*self.handle);
-                Ok(requests
-                    .send_read_request(id, handle, position, rest as u32, None)?
-                    .wait())
-            });
-            match read.await? {
-                Data::Eof => break,
-                Data::AllocatedBox(data) if (1..=rest).contains(&data.len()) => {
-                    block.extend_from_slice(&data)
-                }
-                _ => return Err(self.session.fail("the server returned a block of the wrong size")),
+        let mut block = self.read_some(offset, len).await?;
+        while (1..len).contains(&block.len()) {
+            let rest = self
+                .read_some(offset + block.len() as u64, len - block.len())
+                .await?;
+            if rest.is_empty() {
+                break;
             }
+            block.extend_from_slice(&rest);
         }
         Ok(block)
+    }
+
+    /// Reads up to `len` bytes with one request. The result is empty at the end of the file.
+    async fn read_some(&self, offset: u64, len: usize) -> Outcome<Vec<u8>> {
+        let read = self.session.call(|requests, id| {
+            let handle = Cow::Borrowed(&*self.handle);
+            Ok(requests
+                .send_read_request(id, handle, offset, len as u32, None)?
+                .wait())
+        });
+        match read.await? {
+            Data::Eof => Ok(Vec::new()),
+            Data::AllocatedBox(data) if (1..=len).contains(&data.len()) => Ok(data.into_vec()),
+            _ => Err(self.session.fail("the server returned a block of the wrong size")),
+        }
+    }
+
+    /// Reads some entries of a directory. The result is empty at its end.
+    async fn read_entries(&self) -> Outcome<Box<[NameEntry]>> {
+        let handle = Cow::Borrowed(&*self.handle);
+        self.session
+            .call(|requests, id| Ok(requests.send_readdir_request(id, handle)?.wait()))
+            .await
     }
 
     /// Writes the file's whole content, syncs it and closes the file.
@@ -261,7 +344,7 @@ impl RemoteFile {
             .try_collect::<()>()
             .await?;
         self.sync().await?;
-        self.is_closed = true;
+        let _permit = self.permit.take();
         let handle = Cow::Borrowed(&*self.handle);
         self.session
             .call(|requests, id| Ok(requests.send_close_request(id, handle)?.wait()))
@@ -289,12 +372,21 @@ impl RemoteFile {
 
 impl Drop for RemoteFile {
     fn drop(&mut self) {
-        if !self.is_closed {
-            let handle = Cow::Borrowed(&*self.handle);
-            // If this fails, the session is closed, which releases the handle.
-            let _ = self
-                .session
-                .send(|requests, id| requests.send_close_request(id, handle));
+        let Some(permit) = self.permit.take() else {
+            return;
+        };
+        let handle = Cow::Borrowed(&*self.handle);
+        // If this fails, the session is closed, which releases the handle.
+        let sent = self
+            .session
+            .send(|requests, id| Ok(requests.send_close_request(id, handle)?.wait()));
+        if let (Ok(response), Ok(runtime)) = (sent, tokio::runtime::Handle::try_current()) {
+            let session = Arc::clone(&self.session);
+            runtime.spawn(async move {
+                // The handle counts as open until the server has responded.
+                let _permit = permit;
+                let _ = session.receive(response).await;
+            });
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::{
     CredentialSource, MARKER,
     admission::{Report, TEST_PACK_LEN, steps},
 };
+use futures::future::join_all;
 use std::path::Path;
 
 /// Maximum number of directories in a temporary store.
@@ -34,14 +35,19 @@ impl SftpLocation {
     }
 
     pub async fn find_nesting(&self) -> Result<Report> {
-        let (directory, mut report) = (&self.0.directory().await?, Report::default());
+        let directory = &self.0.directory().await?;
+        let mut report = Report::default();
+        let mut markers = Vec::new();
         let parents = directory.root.ancestors().skip(1);
         for root in parents.filter(|root| *root != Path::new("")) {
             let parent = Directory {
                 root: root.into(),
                 ..directory.clone()
             };
-            match parent.read_small(MARKER, 1).await {
+            markers.push(async move { (root, parent.read_small(MARKER, 1).await) });
+        }
+        for (root, marker) in join_all(markers).await {
+            match marker {
                 Ok(Some(_)) => steps::add_nested(&mut report, "is inside", &root.to_string_lossy()),
                 Ok(None) => {}
                 Err(error) if !directory.session.is_open() => return Err(error),

@@ -2,6 +2,7 @@
 
 use super::{
     access::Access,
+    handles::Handles,
     ssh::{self, Ssh},
 };
 use bytes::Bytes;
@@ -115,6 +116,7 @@ pub(super) struct Session {
     requests: Mutex<Requests>,
     link: Arc<Link>,
     pub extensions: Extensions,
+    pub handles: Handles,
     /// Directories of the store whose existence this session has made durable.
     pub synced_dirs: Mutex<HashSet<String>>,
 }
@@ -138,6 +140,7 @@ impl Session {
             requests: Mutex::new(requests),
             link,
             extensions: Extensions::empty(),
+            handles: Handles::new(),
             synced_dirs: Mutex::default(),
         };
         session.extensions = match timeout(CONNECT_TIMEOUT, hello).await {
@@ -174,16 +177,32 @@ impl Session {
         &self,
         request: impl FnOnce(&mut Requests, RequestId) -> Result<F, Error>,
     ) -> Outcome<T> {
-        let mut response = pin!(self.send(request)?);
+        let response = self.send(request)?;
+        self.receive(response).await
+    }
+
+    /// Waits for the response to a request that was queued with [`Self::send`].
+    pub async fn receive<T>(
+        &self,
+        response: impl Future<Output = Result<(RequestId, T), Error>>,
+    ) -> Outcome<T> {
+        match self.watch(response).await? {
+            Ok((_, value)) => Ok(value),
+            Err(Error::SftpError(kind, message)) => {
+                Err(Failure::Refused(kind, ssh::printable(message.get().0)))
+            }
+            Err(error) => Err(self.fail(ssh::printable(&error.to_string()))),
+        }
+    }
+
+    /// Waits for an event that depends on the server's responses. Fails if the session is closed or stalls.
+    pub async fn watch<T>(&self, event: impl Future<Output = T>) -> Outcome<T> {
+        let mut event = pin!(event);
         for _ in 0..STALL_PERIODS_MAX {
             let responses = self.link.responses.load(Ordering::Relaxed);
             tokio::select! {
                 biased;
-                outcome = &mut response => return match outcome {
-                    Ok((_, value)) => Ok(value),
-                    Err(Error::SftpError(kind, message)) => Err(Failure::Refused(kind, ssh::printable(message.get().0))),
-                    Err(error) => Err(self.fail(ssh::printable(&error.to_string()))),
-                },
+                value = &mut event => return Ok(value),
                 failure = self.link.wait_until_closed() => return Err(failure),
                 () = tokio::time::sleep(STALL_TIMEOUT) => {}
             }

@@ -4,9 +4,10 @@
 
 use super::*;
 use holdfast_core::{ClusterId, PackId, StoreId};
-use holdfast_integration::harness::{SshServer, TcpProxy, exit_code::INVALID};
+use holdfast_integration::harness::{LockstepProxy, SshServer, TcpProxy, exit_code::INVALID};
 use holdfast_store::{Area, DirStore, ObjectName, Owner, SftpStore, Store as _, StoreError, contract};
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 async fn create(server: &SshServer, port: u16) -> Result<SftpStore, StoreError> {
     let credentials = server.credentials("host", "client");
@@ -17,6 +18,20 @@ fn proxy(server: &SshServer, rate: u64) -> (TcpProxy, u16) {
     let proxy = TcpProxy::to(&format!("127.0.0.1:{}", server.port), rate);
     let port = proxy.address().rsplit_once(':').unwrap().1.parse().unwrap();
     (proxy, port)
+}
+
+/// Writes packs concurrently, each into its own directory. Each holds its name.
+async fn put_packs(store: &SftpStore, count: u8) -> Vec<ObjectName> {
+    let mut uploads = JoinSet::new();
+    for number in 0..count {
+        let store = store.clone();
+        uploads.spawn(async move {
+            let name = ObjectName::pack(&PackId([number; 32]));
+            store.put(&name, name.to_string().into()).await.unwrap();
+            name
+        });
+    }
+    uploads.join_all().await
 }
 
 fn error_text<T>(outcome: Result<T, StoreError>) -> String {
@@ -55,6 +70,52 @@ async fn sftp_passes_the_store_contract() {
     );
     fs::write(server.path("store/packs/notes.txt"), "").unwrap();
     assert_eq!(store.strays(10).await.unwrap(), ["packs/notes.txt"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sftp_writes_and_lists_many_objects_in_few_round_trips() {
+    let server = SshServer::start("");
+    drop(DirStore::create(&server.path("store"), StoreId::generate()).unwrap());
+    let proxy = LockstepProxy::to(server.port);
+    let store = create(&server, proxy.port).await.unwrap();
+
+    let before = proxy.round_trips();
+    let names = put_packs(&store, 64).await;
+    let writes = proxy.round_trips() - before;
+    assert!(writes <= 16, "{writes} round trips");
+
+    let before = proxy.round_trips();
+    let listed = store.list(Area::Packs, None, 1000).await.unwrap();
+    let listing = proxy.round_trips() - before;
+    assert!(listing <= 16, "{listing} round trips");
+    assert_eq!(listed.len(), names.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sftp_adapts_to_a_server_that_allows_few_open_files() {
+    let server = SshServer::start("");
+    server.limit_open_files(32);
+    let store = create(&server, server.port).await.unwrap();
+    let names = put_packs(&store, 128).await;
+    assert_eq!(
+        store.list(Area::Packs, None, 1000).await.unwrap().len(),
+        names.len()
+    );
+    for name in names {
+        assert_eq!(store.get(&name, 100).await.unwrap(), name.as_str());
+    }
+    assert_eq!(fs::read_dir(server.path("store/tmp")).unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sftp_writes_to_a_store_that_has_lost_its_empty_directories() {
+    let server = SshServer::start("");
+    let store = create(&server, server.port).await.unwrap();
+    for dir in ["store/tmp", "store/packs"] {
+        fs::remove_dir(server.path(dir)).unwrap();
+    }
+    put_packs(&store, 8).await;
+    assert_eq!(objects(&server.path("store")).len(), 8);
 }
 
 #[tokio::test(flavor = "multi_thread")]
