@@ -6,7 +6,7 @@ mod restores;
 
 use crate::sources::{commands::random_bytes, redis::assert_reports};
 use holdfast_integration::{
-    harness::{Cluster, ObjectServer, Output, exit_code::PARTIAL, http_mock},
+    harness::{Cluster, LockstepProxy, ObjectServer, Output, exit_code::PARTIAL, http_mock},
     seed,
 };
 use holdfast_store::{
@@ -231,6 +231,28 @@ fn unchanged_objects_are_not_downloaded() {
     for key in (1..count).map(key) {
         assert_eq!(fs::read_to_string(dir.join(&key)).unwrap(), key);
     }
+}
+
+#[test]
+fn small_objects_are_backed_up_and_restored_in_few_round_trips() {
+    let (cluster, media) = setup(ObjectServer::s3());
+    // The objects need five rounds of 128 requests.
+    for number in 0..640 {
+        media.put(&format!("object-{number}"), number.to_string());
+    }
+    let proxy = LockstepProxy::to(media.server.port);
+    media.connect_through(proxy.port);
+
+    let _ = cluster.backup(SOURCE).ok();
+    let backup = proxy.round_trips();
+    assert!(backup <= 20, "{backup} round trips");
+
+    let _ = cluster
+        .ctl(["restore", SOURCE, "--agent", "web1", "--into", "copy"])
+        .ok();
+    let restore = proxy.round_trips() - backup;
+    assert!(restore <= 20, "{restore} round trips");
+    assert_eq!(media.contents("copy"), media.contents(PREFIX));
 }
 
 #[test]

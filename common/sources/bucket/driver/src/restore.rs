@@ -12,7 +12,7 @@ pub use record::Record;
 pub use restorer::{BucketRestorer, Existing, Options};
 
 use holdfast_core::ErrorKind;
-use holdfast_store::objects::ObjectError;
+use holdfast_store::{TRANSFERS_MAX, TransferLimit, objects::ObjectError};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
@@ -24,6 +24,14 @@ pub const ROOT: &str = "/bucket";
 
 /// How often a wait for the service checks for cancellation.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Number of concurrent requests on any link.
+const TRANSFERS_MIN: usize = 16;
+
+/// The limit for the requests to one bucket, whose objects take up to `bytes_max` bytes of memory.
+pub fn transfer_limit(bytes_max: u64) -> TransferLimit {
+    TransferLimit::new(TRANSFERS_MIN..=TRANSFERS_MAX, bytes_max)
+}
 
 /// Blocks until `work` finishes or `cancel` is set.
 pub fn wait<T>(

@@ -3,10 +3,11 @@
 
 use super::{
     objects::{StoredObject, for_each_batch},
-    upload::{REQUESTS_IN_FLIGHT, Target, Verdict, verdict},
+    transfer_limit,
+    upload::{State, Target, UPLOAD_BYTES_MAX, Uploaded, Uploads, Verdict, verdict},
     wait,
 };
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::TryStreamExt as _;
 use holdfast_bucket_spec::{BucketConfig, check_prefixes};
 use holdfast_core::{ErrorKind, count_of, format_size};
 use holdfast_restore::{
@@ -52,15 +53,6 @@ pub struct BucketRestorer {
     pub into: BucketConfig,
 }
 
-/// The state of a key in the target.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Absent,
-    /// The object has the size, entity tag and metadata of the one in the snapshot.
-    Identical,
-    Different,
-}
-
 /// The numbers of objects by outcome.
 #[derive(Default)]
 struct Tally {
@@ -96,29 +88,24 @@ impl Restorer for BucketRestorer {
         let (planned, target, is_empty) = self.survey(job)?;
         let progress = &job.options.progress;
         progress.add_totals(planned.created + planned.replaced, planned.bytes);
-        let mut tally = Tally::default();
+        let mut tally = Tally {
+            // Uploads finish in any order, so the example is that of a dry run.
+            first_created: planned.first_created,
+            ..Tally::default()
+        };
+        let mut uploads = Uploads::new(&target);
         for_each_batch(&job.snapshot, &self.options.prefixes, |opener, batch| {
             let states = compare(&target, &batch, is_empty)?;
-            let (mut uploads, mut upload_states) = (Vec::new(), Vec::new());
+            let mut needed = Vec::new();
             for (object, state) in batch.into_iter().zip(states) {
                 if let Some(state) = tally.add_unless_uploaded(&target, &object, state) {
-                    uploads.push(object);
-                    upload_states.push(state);
+                    needed.push((object, state));
                 }
             }
-            let verdicts = target.upload(opener, &uploads)?;
-            for ((object, state), verdict) in uploads.iter().zip(upload_states).zip(verdicts) {
-                match verdict {
-                    Ok(Written::Stored) => {
-                        tally.add_uploaded(&target, object, state);
-                        progress.add_files(1);
-                    }
-                    Ok(Written::Exists) => tally.add_kept(object),
-                    Err(reason) => tally.add_refused(object, &reason),
-                }
-            }
+            tally.add_finished(&target, uploads.start(opener, needed)?);
             Ok(())
         })?;
+        tally.add_finished(&target, uploads.finish()?);
         let report = self.report(job, &tally, "Restored");
         tally.require_complete(&report.summary, "could not be restored")?;
         Ok(report)
@@ -144,6 +131,7 @@ impl BucketRestorer {
             snapshot: &job.snapshot,
             options: &job.options,
             replaces: self.options.existing == Existing::Replace,
+            lookups: transfer_limit(UPLOAD_BYTES_MAX),
         };
         let is_empty = target.wait(target.bucket.list("").next_page())?.is_none();
         target.bucket.wait_out_outages();
@@ -229,33 +217,42 @@ impl BucketRestorer {
 
 /// Looks up the keys of a batch in the target. `is_empty` saves the requests for a target that had no objects.
 fn compare(target: &Target<'_>, batch: &[StoredObject], is_empty: bool) -> Result<Vec<Verdict<State>>> {
-    let lookups = stream::iter(batch).map(|object| async move {
-        let found = if is_empty {
-            target.bucket.check_key(&object.key).map(|()| None)
-        } else {
-            target.bucket.head(&object.key).await
-        };
-        let record = &object.record;
-        verdict(found.map(|found| match found {
-            None => State::Absent,
-            Some(info)
-                if !info.etag.is_empty()
-                    && (info.size, &info.etag, &info.metadata)
-                        == (object.size, &record.etag, &record.metadata) =>
-            {
-                State::Identical
-            }
-            Some(_) => State::Different,
-        }))
-    });
-    Ok(target.wait(lookups.buffered(REQUESTS_IN_FLIGHT).try_collect())?)
+    let lookups = batch
+        .iter()
+        .map(|object| (0, look_up(&target.bucket, object, is_empty)));
+    Ok(target.wait(target.lookups.run(lookups).try_collect())?)
+}
+
+async fn look_up(
+    bucket: &ObjectBucket,
+    object: &StoredObject,
+    is_empty: bool,
+) -> Result<Verdict<State>, ObjectError> {
+    let found = if is_empty {
+        bucket.check_key(&object.key).map(|()| None)
+    } else {
+        bucket.head(&object.key).await
+    };
+    let record = &object.record;
+    verdict(found.map(|found| match found {
+        None => State::Absent,
+        Some(info)
+            if !info.etag.is_empty()
+                && (info.size, &info.etag, &info.metadata)
+                    == (object.size, &record.etag, &record.metadata) =>
+        {
+            State::Identical
+        }
+        Some(_) => State::Different,
+    }))
 }
 
 /// Fails if the creation of one of these keys could hide or rename an existing object.
 fn refuse_collisions(target: &Target<'_>, keys: Vec<&str>) -> Result<()> {
     let folders = &parking_lot::Mutex::default();
-    let lookups = stream::iter(keys).map(|key| async move {
-        let Ok(Some(existing)) = verdict(target.bucket.colliding_key(key, folders).await)? else {
+    let bucket = &target.bucket;
+    let lookups = keys.into_iter().map(|key| async move {
+        let Ok(Some(existing)) = verdict(bucket.colliding_key(key, folders).await)? else {
             return Ok(());
         };
         let message = format!(
@@ -264,7 +261,8 @@ fn refuse_collisions(target: &Target<'_>, keys: Vec<&str>) -> Result<()> {
         );
         Err(ObjectError::failed(ErrorKind::Conflict, message))
     });
-    Ok(target.wait(lookups.buffered(REQUESTS_IN_FLIGHT).try_collect())?)
+    let outcomes = target.lookups.run(lookups.map(|lookup| (0, lookup)));
+    Ok(target.wait(outcomes.try_collect())?)
 }
 
 impl Tally {
@@ -282,6 +280,24 @@ impl Tally {
             Err(reason) => self.add_refused(object, &reason),
         }
         None
+    }
+
+    fn add_finished(&mut self, target: &Target<'_>, finished: Vec<Uploaded>) {
+        for Uploaded {
+            object,
+            state,
+            verdict,
+        } in finished
+        {
+            match verdict {
+                Ok(Written::Stored) => {
+                    self.add_uploaded(target, &object, state);
+                    target.options.progress.add_files(1);
+                }
+                Ok(Written::Exists) => self.add_kept(&object),
+                Err(reason) => self.add_refused(&object, &reason),
+            }
+        }
     }
 
     fn add_uploaded(&mut self, target: &Target<'_>, object: &StoredObject, state: State) {

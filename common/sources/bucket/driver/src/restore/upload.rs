@@ -1,15 +1,18 @@
 //! Copies objects from a snapshot to a bucket, without writing them to disk.
 
-use super::{objects::StoredObject, wait};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use super::{objects::StoredObject, transfer_limit, wait};
+use holdfast_core::ErrorKind;
 use holdfast_repo::{ChunkRef, Content};
 use holdfast_restore::{BlobOpener, RestoreOptions, Result, Snapshot};
-use holdfast_store::objects::{MultipartUpload, ObjectBucket, ObjectError, PART_LEN, Written};
+use holdfast_store::{
+    Slot, TransferLimit,
+    objects::{MultipartUpload, ObjectBucket, ObjectError, PART_LEN, Written},
+};
 use std::{io, time::Duration};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, task::JoinSet};
 
-/// Maximum number of concurrent requests.
-pub(super) const REQUESTS_IN_FLIGHT: usize = 16;
+/// Maximum size of the objects that are uploaded concurrently.
+pub(super) const UPLOAD_BYTES_MAX: u64 = PART_LEN as u64;
 /// How long a failed or cancelled restore tries to delete the parts of an unfinished upload.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -24,6 +27,113 @@ pub(super) fn verdict<T>(outcome: Result<T, ObjectError>) -> Result<Verdict<T>, 
     }
 }
 
+/// The state of a key in the target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Absent,
+    /// The object has the size, entity tag and metadata of the one in the snapshot.
+    Identical,
+    Different,
+}
+
+/// An upload that has finished.
+pub(super) struct Uploaded {
+    pub object: StoredObject,
+    /// The state of its key before the upload.
+    pub state: State,
+    pub verdict: Verdict<Written>,
+}
+
+/// The uploads of a restore. They continue while the next batch is read, and are cancelled when this is dropped.
+pub(super) struct Uploads<'u> {
+    target: &'u Target<'u>,
+    limit: TransferLimit,
+    /// A slot is held until its result is collected, so that no failure stays unnoticed.
+    running: JoinSet<Result<(Uploaded, Slot), ObjectError>>,
+}
+
+impl<'u> Uploads<'u> {
+    pub fn new(target: &'u Target<'u>) -> Self {
+        Self {
+            target,
+            limit: transfer_limit(UPLOAD_BYTES_MAX),
+            running: JoinSet::new(),
+        }
+    }
+
+    /// Starts to upload a batch. Returns the uploads that have finished meanwhile, which may be of earlier batches.
+    pub fn start(
+        &mut self,
+        opener: &mut BlobOpener,
+        mut batch: Vec<(StoredObject, State)>,
+    ) -> Result<Vec<Uploaded>> {
+        let target = self.target;
+        let large = batch.pop_if(|(object, _)| object.size > PART_LEN as u64);
+        let bodies = target.read(opener, &batch)?;
+        let mut finished = Vec::new();
+        for ((object, state), body) in batch.into_iter().zip(bodies) {
+            let slot = loop {
+                match self.limit.try_admit(object.size) {
+                    Some(slot) => break slot,
+                    None => finished.extend(self.next_finished()?),
+                }
+            };
+            let bucket = target.bucket.clone();
+            let replaces = target.replaces;
+            let upload = async move {
+                let metadata = &object.record.metadata;
+                let written = bucket.put(&object.key, metadata, body.into(), replaces).await;
+                verdict(written).map(|verdict| {
+                    (
+                        Uploaded {
+                            object,
+                            state,
+                            verdict,
+                        },
+                        slot,
+                    )
+                })
+            };
+            self.running.spawn_on(upload, &target.runtime);
+        }
+        if let Some((object, state)) = large {
+            // Its parts need the memory of the other uploads.
+            finished.extend(self.finish()?);
+            let verdict = verdict(target.upload_in_parts(opener, &object)?)?;
+            finished.push(Uploaded {
+                object,
+                state,
+                verdict,
+            });
+        }
+        Ok(finished)
+    }
+
+    /// Waits for all running uploads, and returns them.
+    pub fn finish(&mut self) -> Result<Vec<Uploaded>> {
+        let mut finished = Vec::new();
+        while let Some(uploaded) = self.next_finished()? {
+            finished.push(uploaded);
+        }
+        Ok(finished)
+    }
+
+    /// Waits for any upload to finish. Returns `None` if none is running.
+    fn next_finished(&mut self) -> Result<Option<Uploaded>> {
+        let target = self.target;
+        let Some(joined) = target.wait(async { Ok(self.running.join_next().await) })? else {
+            return Ok(None);
+        };
+        let outcome = joined.map_err(|error| ObjectError::failed(ErrorKind::Internal, error.to_string()))?;
+        let (uploaded, mut slot) = outcome?;
+        if uploaded.verdict.is_ok() {
+            slot.mark_complete();
+        }
+        target.options.progress.add_bytes(uploaded.object.size);
+        Ok(Some(uploaded))
+    }
+}
+
 /// The bucket that a restore writes to.
 pub(super) struct Target<'t> {
     pub bucket: ObjectBucket,
@@ -32,6 +142,8 @@ pub(super) struct Target<'t> {
     pub options: &'t RestoreOptions,
     /// Whether uploads replace existing objects.
     pub replaces: bool,
+    /// Limits the requests that compare the target with the snapshot.
+    pub lookups: TransferLimit,
 }
 
 impl Target<'_> {
@@ -39,34 +151,16 @@ impl Target<'_> {
         wait(&self.runtime, &self.options.cancel, work)
     }
 
-    /// Uploads a batch, and returns the results in the same order.
-    pub fn upload(&self, opener: &mut BlobOpener, batch: &[StoredObject]) -> Result<Vec<Verdict<Written>>> {
-        let (small, large) = match batch {
-            [small @ .., large] if large.size > PART_LEN as u64 => (small, Some(large)),
-            _ => (batch, None),
-        };
-        let bodies = self.read(opener, small)?;
-        let uploads = stream::iter(small.iter().zip(bodies)).map(|(object, body)| async move {
-            let upload = self
-                .bucket
-                .put(&object.key, &object.record.metadata, body.into(), self.replaces);
-            let outcome = verdict(upload.await)?;
-            self.options.progress.add_bytes(object.size);
-            Ok(outcome)
-        });
-        let mut verdicts: Vec<_> = self.wait(uploads.buffered(REQUESTS_IN_FLIGHT).try_collect())?;
-        if let Some(object) = large {
-            verdicts.push(verdict(self.upload_in_parts(opener, object)?)?);
-        }
-        Ok(verdicts)
-    }
-
     /// Reads objects into memory. The chunks that their entries list directly are fetched together.
-    fn read(&self, opener: &mut BlobOpener, objects: &[StoredObject]) -> Result<Vec<Vec<u8>>> {
-        let chunks = objects.iter().filter_map(inline_chunks).flatten();
+    fn read(&self, opener: &mut BlobOpener, objects: &[(StoredObject, State)]) -> Result<Vec<Vec<u8>>> {
+        let chunks = objects
+            .iter()
+            .filter_map(|(object, _)| inline_chunks(object))
+            .flatten();
         let fetched = opener.fetch(chunks.map(|chunk| chunk.id))?;
-        let (mut bodies, mut raw) = (Vec::new(), Vec::new());
-        for object in objects {
+        let mut bodies = Vec::new();
+        let mut raw = Vec::new();
+        for (object, _) in objects {
             let mut body = Vec::with_capacity(object.size as usize);
             if let Some(chunks) = inline_chunks(object) {
                 for chunk in chunks {

@@ -5,18 +5,20 @@ use super::{
     layout::Item,
     session::{ObjectReader, Pending, Session},
 };
-use crate::restore::{ROOT, Record};
+use crate::restore::{ROOT, Record, transfer_limit};
 use holdfast_core::{ErrorKind, Result, count_of};
 use holdfast_engine::engine::{FileHeader, PreviousTree, SortedTree, Stats, StreamWriter, record_problem};
 use holdfast_proto::v1::Problem;
 use holdfast_repo::{Entry, EntryKind};
-use holdfast_store::objects::{Download, ObjectError, RANGE_LEN};
+use holdfast_store::{
+    Slot,
+    objects::{Download, ObjectError, RANGE_LEN},
+};
 use std::{collections::VecDeque, sync::atomic::Ordering};
 
 /// Maximum number of objects that are compared ahead of the one that is being stored.
 const QUEUE_LEN_MAX: usize = 2048;
-/// Maximum number of concurrent downloads of such objects, and of the bytes that they are expected to hold.
-const DOWNLOADS_MAX: usize = 16;
+/// Maximum number of bytes that the downloads of such objects are expected to hold.
 const DOWNLOAD_BYTES_MAX: u64 = 24 << 20;
 /// How often the download of an object that keeps changing is started.
 const ATTEMPTS_MAX: usize = 3;
@@ -54,8 +56,12 @@ impl Summary {
 
 enum Action {
     Reuse(Entry),
-    /// The download, and the object's entry in the parent snapshot.
-    Download(Pending<Download>, Option<Entry>),
+    Download {
+        download: Pending<Download>,
+        /// The object's entry in the parent snapshot.
+        previous: Option<Entry>,
+        slot: Slot,
+    },
 }
 
 /// Lists the bucket and adds its tree to the snapshot.
@@ -69,34 +75,35 @@ pub(super) fn run(session: &Session, streams: &mut StreamWriter<'_>, stats: &Sta
         stats,
         tree: SortedTree::new(streams, ROOT),
         summary: Summary::default(),
+        queue: VecDeque::new(),
     };
-    let (mut queue, mut downloads, mut bytes) = (VecDeque::new(), 0, 0);
-    let first_len = |item: &Item| item.object.size.min(RANGE_LEN as u64);
-    loop {
-        while queue.len() < QUEUE_LEN_MAX
-            && downloads < DOWNLOADS_MAX
-            && bytes < DOWNLOAD_BYTES_MAX
-            && let Some(item) = inventory.next().map_err(|error| session.sort_error(error))?
-        {
-            let action = match parent.take(streams, &item.path())? {
-                Some(entry) if is_unchanged(&item, &entry) && SortedTree::is_reusable(streams, &entry)? => {
-                    Action::Reuse(entry)
-                }
-                previous => {
-                    (downloads, bytes) = (downloads + 1, bytes + first_len(&item));
-                    Action::Download(session.start_download(&item.object), previous)
-                }
-            };
-            queue.push_back((item, action));
-        }
-        match queue.pop_front() {
-            Some((item, Action::Reuse(entry))) => copier.reuse(streams, &item, entry)?,
-            Some((item, Action::Download(download, previous))) => {
-                copier.download(streams, &item, download, previous.as_ref())?;
-                (downloads, bytes) = (downloads - 1, bytes - first_len(&item));
+    let limit = transfer_limit(DOWNLOAD_BYTES_MAX);
+    while let Some(item) = inventory.next().map_err(|error| session.sort_error(error))? {
+        let action = match parent.take(streams, &item.path())? {
+            Some(entry) if is_unchanged(&item, &entry) && SortedTree::is_reusable(streams, &entry)? => {
+                Action::Reuse(entry)
             }
-            None => break,
+            previous => {
+                let slot = loop {
+                    match limit.try_admit(item.object.size.min(RANGE_LEN as u64)) {
+                        Some(slot) => break slot,
+                        None => copier.finish_oldest(streams)?,
+                    }
+                };
+                Action::Download {
+                    download: session.start_download(&item.object),
+                    previous,
+                    slot,
+                }
+            }
+        };
+        copier.queue.push_back((item, action));
+        if copier.queue.len() >= QUEUE_LEN_MAX {
+            copier.finish_oldest(streams)?;
         }
+    }
+    while !copier.queue.is_empty() {
+        copier.finish_oldest(streams)?;
     }
     copier.summary.in_stores = inventory.stores.omitted;
     copier.require_files()?;
@@ -121,9 +128,29 @@ struct Copier<'c> {
     stats: &'c Stats,
     tree: SortedTree,
     summary: Summary,
+    /// The objects that have been compared but not stored, in the order of the tree.
+    queue: VecDeque<(Item, Action)>,
 }
 
 impl Copier<'_> {
+    fn finish_oldest(&mut self, streams: &mut StreamWriter<'_>) -> Result<()> {
+        let Some((item, action)) = self.queue.pop_front() else {
+            return Ok(());
+        };
+        match action {
+            Action::Reuse(entry) => self.reuse(streams, &item, entry),
+            Action::Download {
+                download,
+                previous,
+                mut slot,
+            } => {
+                self.download(streams, &item, download, previous.as_ref())?;
+                slot.mark_complete();
+                Ok(())
+            }
+        }
+    }
+
     fn reuse(&mut self, streams: &mut StreamWriter<'_>, item: &Item, entry: Entry) -> Result<()> {
         self.count_stored(item);
         if item.is_folder {
