@@ -10,6 +10,7 @@ use crate::restore::{
     error::PostgresError,
     instant::{Deferral, served::Served},
     programs, start,
+    wal::directory,
 };
 use holdfast_core::{ErrorKind, HasKind as _, limits::PG_SETTINGS_MAX, shell};
 use holdfast_dump::{DumpError, Server, manifest::Database};
@@ -200,6 +201,7 @@ impl ScratchServer {
         }
         let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
         if let Deferral::OnDemand = deferral {
+            scratch.move_wal_out()?;
             scratch.served = Some(Served::mount(&request.dir, &job.snapshot)?);
         }
         // A hot standby needs as many worker processes as the original, so it cannot keep the workers of preloaded
@@ -367,6 +369,15 @@ impl ScratchServer {
         }
     }
 
+    /// Moves `pg_wal` beside the data directory and links to it, so that replay does not read it through the mount.
+    fn move_wal_out(&self) -> Result<()> {
+        let data = self.open_data_dir()?;
+        let name = directory::NAME;
+        rustix::fs::renameat(data.fd(), name, rustix::fs::CWD, self.own_path.join(name))
+            .and_then(|()| rustix::fs::symlinkat(format!("../{name}"), data.fd(), name))
+            .map_err(|errno| RestoreError::io("move", data.display_path(name), errno))
+    }
+
     fn make_private_dir(&self, name: &str, owner: RunAs) -> Result<PathBuf> {
         let (path, own_path) = (self.dir.join(name), self.own_path.join(name));
         let created = fs::DirBuilder::new().mode(0o700).create(&own_path);
@@ -481,4 +492,24 @@ fn invalid_settings(source: PgError) -> PostgresError {
 
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(io_error("change the mode of", path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wal_is_outside_the_data_directory_and_reachable_from_it() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().canonicalize().unwrap();
+        let scratch = ScratchServer::detached(&dir, &dir);
+        let wal = scratch.data_dir().join(directory::NAME);
+        fs::create_dir_all(&wal).unwrap();
+        fs::write(wal.join("segment"), "records").unwrap();
+
+        scratch.move_wal_out().unwrap();
+        assert_eq!(wal.canonicalize().unwrap(), dir.join(directory::NAME));
+        let linked = scratch.open_data_dir().unwrap().wal().unwrap();
+        assert_eq!(linked.read("segment", 100).unwrap().unwrap(), b"records");
+    }
 }
