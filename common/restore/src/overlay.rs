@@ -19,6 +19,7 @@ mod nodes;
 mod operations;
 mod page_map;
 mod replies;
+mod set_attributes;
 
 pub use deferred_file::{DeferredFile, Pages};
 pub use operations::{Arrival, Extras, Overlay};

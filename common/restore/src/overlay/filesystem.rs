@@ -5,9 +5,7 @@ use super::{
     Arrival, Overlay,
     deferred_file::{read_up_to, try_read},
     operations::{Caller, NewEntry},
-    replies::{
-        LIFETIME, attributes, errno, file_type, node_type, reply_empty, reply_entry, reply_written, timespec,
-    },
+    replies::{LIFETIME, attributes, errno, file_type, node_type, reply_empty, reply_entry, reply_written},
 };
 use crate::fuse::{Access, Mount, ROOT_INODE};
 use fuser::{
@@ -16,7 +14,7 @@ use fuser::{
     ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 use parking_lot::Mutex;
-use rustix::fs::{self, AtFlags, FileType, Gid, OFlags, Timestamps, Uid};
+use rustix::fs::{self, AtFlags, FileType, OFlags};
 use std::{
     collections::HashMap,
     ffi::OsStr,
@@ -158,42 +156,10 @@ impl Filesystem for OverlayFs {
         _: bool,
         reply: ReplyAttr,
     ) {
-        let SetAttr {
-            mode,
-            uid,
-            gid,
-            size,
-            atime,
-            mtime,
-            ..
-        } = changes;
         self.overlay.nodes.lock().mark_changed(ino);
-        self.spawn(move |overlay| {
-            let change = || {
-                let entry = || overlay.entry(&overlay.path(ino)?);
-                if let Some(len) = size {
-                    overlay.set_len(ino, len)?;
-                } else if atime.is_some() || mtime.is_some() {
-                    let times = Timestamps {
-                        last_access: timespec(atime),
-                        last_modification: timespec(mtime),
-                    };
-                    let entry = entry()?;
-                    fs::utimensat(&entry.dir, &entry.name[..], &times, AtFlags::SYMLINK_NOFOLLOW)?;
-                }
-                if uid.is_some() || gid.is_some() {
-                    let (entry, uid, gid) = (entry()?, uid.map(Uid::from_raw), gid.map(Gid::from_raw));
-                    fs::chownat(&entry.dir, &entry.name[..], uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
-                }
-                if let Some(mode) = mode {
-                    entry()?.set_mode(mode.bits().into())?;
-                }
-                overlay.metadata(ino)
-            };
-            match change() {
-                Ok(metadata) => reply.attr(&LIFETIME, &attributes(ino, &metadata)),
-                Err(error) => reply.error(errno(&error)),
-            }
+        self.spawn(move |overlay| match overlay.set_attributes(ino, changes) {
+            Ok(metadata) => reply.attr(&LIFETIME, &attributes(ino, &metadata)),
+            Err(error) => reply.error(errno(&error)),
         });
     }
 

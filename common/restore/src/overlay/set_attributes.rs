@@ -1,0 +1,33 @@
+//! Changes the size, the times, the owner and the mode of a file below the mount.
+
+use super::{Overlay, replies::timespec};
+use fuser::SetAttr;
+use rustix::fs::{self, AtFlags, Gid, Timestamps, Uid};
+use std::{fs::Metadata, io::Result};
+
+impl Overlay {
+    /// Returns the new attributes.
+    pub(super) fn set_attributes(&self, ino: u64, changes: SetAttr) -> Result<Metadata> {
+        let entry = || self.entry(&self.path(ino)?);
+        if let Some(len) = changes.size {
+            self.set_len(ino, len)?;
+        } else if changes.atime.is_some() || changes.mtime.is_some() {
+            let times = Timestamps {
+                last_access: timespec(changes.atime),
+                last_modification: timespec(changes.mtime),
+            };
+            let entry = entry()?;
+            fs::utimensat(&entry.dir, &entry.name[..], &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        if changes.uid.is_some() || changes.gid.is_some() {
+            let entry = entry()?;
+            let uid = changes.uid.map(Uid::from_raw);
+            let gid = changes.gid.map(Gid::from_raw);
+            fs::chownat(&entry.dir, &entry.name[..], uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        if let Some(mode) = changes.mode {
+            entry()?.set_mode(mode.bits().into())?;
+        }
+        self.metadata(ino)
+    }
+}
