@@ -52,7 +52,7 @@ readonly ROOT_TESTS=(
     agent_socket:: bucket::late_deletions_ commands::commands_run_as_ controllers::partitions:: controllers::tolerance::
     data_dir::tests::directory_that_other_users_ discovery::directories_are_covered_only_ files::mount:: full_disk::
     git::repositories_refs_ isolated::a_mapped_ isolated::replication_over_tls_ left_out::disks_ odd_targets::
-    owners::ids_are_kept_if_ owners::owners_are_mapped_to_local_ postgres::instant:: power_cut:: powercut::
+    overlay::tests:: owners::ids_are_kept_if_ owners::owners_are_mapped_to_local_ postgres::instant:: power_cut:: powercut::
     primary_bucket::minio_ restored_privileges::another_hosts_ spool::full_spool_disk_
     target_confinement::swapping_a_parent_ units::
 )

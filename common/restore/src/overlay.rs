@@ -10,7 +10,8 @@
 //! - `fsync` returns only after the page map is durable, because a page that is recorded as missing is fetched again.
 //! - A truncation or removal is durable before the page map records it, and is recorded before it returns. When the map
 //!   is loaded, the size of each file takes precedence over it.
-//! - After a failed sync, nothing more is recorded, because the kernel may have discarded the unwritten pages.
+//! - After a failed sync or a failed cached write, the kernel may have discarded the unwritten pages. Nothing more is
+//!   recorded then, and no file can be opened, read or synced, so that old content is never taken for new.
 
 mod deferred_file;
 mod filesystem;
@@ -20,8 +21,11 @@ mod operations;
 mod page_map;
 mod replies;
 mod set_attributes;
+#[cfg(test)]
+mod tests;
 
 pub use deferred_file::{DeferredFile, Pages};
+pub use filesystem::Writes;
 pub use operations::{Arrival, Extras, Overlay};
 pub use page_map::PageMap;
 

@@ -23,20 +23,25 @@ use std::{
         unix::fs::FileExt as _,
     },
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
 /// Fetched data is stored in pieces of this size, so that requests for the same file wait only briefly.
 const PIECE_BYTES: usize = 256 * 1024;
+/// How long the receiving thread waits for a file before it passes a write to another thread. Without a wait, such a
+/// thread would hold the lock when the next cached write arrives, and so on.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// What the deferred files of one restore share: the snapshot, and the file with their page maps.
 pub struct Pages {
     pub(super) reader: RangeReader,
     /// Locked during a write and its sync, because the kernel reports a failed sync to only one caller.
     maps: Mutex<File>,
-    has_sync_failed: AtomicBool,
+    /// Why written data may have been lost.
+    loss: OnceLock<String>,
     last_error: Mutex<Option<String>>,
     keeps_fetched: bool,
     /// The number of reads and writes through the mount.
@@ -52,7 +57,7 @@ impl Pages {
         Self {
             reader,
             maps: Mutex::new(maps),
-            has_sync_failed: AtomicBool::new(false),
+            loss: OnceLock::new(),
             last_error: Mutex::default(),
             keeps_fetched,
             requests: AtomicU64::new(0),
@@ -65,14 +70,34 @@ impl Pages {
         self.maps.lock().sync_all()
     }
 
-    /// Whether a sync has failed. The directory must then be mounted again.
-    pub fn has_sync_failed(&self) -> bool {
-        self.has_sync_failed.load(SeqCst)
+    /// Whether a sync or a cached write has failed. The directory must then be mounted again.
+    pub fn has_lost_writes(&self) -> bool {
+        self.loss.get().is_some()
     }
 
-    /// Why the last fetch failed, or why fetches are waiting.
+    /// Why fetches are waiting, why the last one failed, or why writes were lost.
     pub fn last_error(&self) -> Option<String> {
-        self.reader.outage().or_else(|| self.last_error.lock().clone())
+        self.reader
+            .outage()
+            .or_else(|| self.last_error.lock().clone())
+            .or_else(|| self.loss.get().cloned())
+    }
+
+    pub(super) fn record_loss(&self, error: &io::Error) {
+        if self
+            .loss
+            .set(format!("cannot write to the disk: {error}"))
+            .is_ok()
+        {
+            tracing::error!(%error, "cannot write to the disk");
+        }
+    }
+
+    pub(super) fn refuse_after_loss(&self) -> io::Result<()> {
+        if self.has_lost_writes() {
+            return Err(Errno::IO.into());
+        }
+        Ok(())
     }
 
     pub(super) fn record_error(&self, error: &RestoreError) {
@@ -87,15 +112,10 @@ impl Pages {
         *self.last_error.lock() = None;
     }
 
-    /// Runs an operation that syncs, unless an earlier one has failed.
+    /// Runs an operation that syncs, unless writes have been lost.
     fn syncing(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        if self.has_sync_failed() {
-            return Err(Errno::IO.into());
-        }
-        sync().inspect_err(|error| {
-            tracing::error!(%error, "cannot sync");
-            self.has_sync_failed.store(true, SeqCst);
-        })
+        self.refuse_after_loss()?;
+        sync().inspect_err(|error| self.record_loss(error))
     }
 }
 
@@ -262,13 +282,13 @@ impl DeferredFile {
         }
     }
 
-    /// Like [`Self::write`], but returns `None` instead of waiting for a fetch or for another change of the file.
+    /// Like [`Self::write`], but returns `None` instead of waiting for a fetch or for a long change of the file.
     pub(super) fn try_write(&self, file: &File, offset: u64, data: &[u8]) -> Option<io::Result<()>> {
         let written = offset..offset + data.len() as u64;
         if whole_pages(&written) != written {
             return None;
         }
-        Some(self.state.try_lock()?.write(file, offset, data))
+        Some(self.state.try_lock_for(LOCK_WAIT_MAX)?.write(file, offset, data))
     }
 
     pub(super) fn write(&self, pages: &Pages, file: &File, offset: u64, data: &[u8]) -> io::Result<()> {

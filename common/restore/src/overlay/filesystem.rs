@@ -5,13 +5,15 @@ use super::{
     Arrival, Overlay,
     deferred_file::{read_up_to, try_read},
     operations::{Caller, NewEntry},
+    page_map::PAGE,
     replies::{LIFETIME, attributes, errno, file_type, node_type, reply_empty, reply_entry, reply_written},
 };
 use crate::fuse::{Access, Mount, ROOT_INODE};
 use fuser::{
-    Errno, FallocateFlags, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr,
+    WriteFlags,
 };
 use parking_lot::Mutex;
 use rustix::fs::{self, AtFlags, FileType, OFlags};
@@ -39,6 +41,20 @@ const STATUS_INODE: u64 = 1 << 62;
 const BACKGROUND_REQUESTS_MAX: u16 = 256;
 /// Reads up to this length are answered on the receiving thread if possible, because a thread switch takes longer.
 const SHORT_READ_MAX: usize = 32 * 1024;
+/// Maximum length of a cached write. Each of the background requests may wait in memory with that much data.
+const CACHED_WRITE_MAX: u32 = 128 * 1024;
+/// The resolution of the times that the kernel caches. An `fsync` needs another request whenever they have changed.
+const CACHED_TIME_STEP: Duration = Duration::from_millis(100);
+
+/// When a write to the mount returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writes {
+    /// Once the file below the mount has been written.
+    Immediate,
+    /// Once the kernel has cached it, if possible. The kernel sends it at the latest when the file is synced or closed,
+    /// and may split a page between two requests. No file may be modified below the mount, except by a fetch.
+    Cached,
+}
 
 /// The name, the type and the inode of each entry of a directory.
 type Listing = Vec<(Vec<u8>, FileType, u64)>;
@@ -46,6 +62,7 @@ type Listing = Vec<(Vec<u8>, FileType, u64)>;
 struct OverlayFs {
     overlay: Arc<Overlay>,
     runtime: Handle,
+    writes: Writes,
     /// The entries of each open directory, and the content of each open status file.
     listings: Mutex<HashMap<u64, Listing>>,
     statuses: Mutex<HashMap<u64, Vec<u8>>>,
@@ -54,7 +71,7 @@ struct OverlayFs {
 
 impl Overlay {
     /// Mounts the overlay over its directory, whose resolved path is `path`. Must be called within a tokio runtime.
-    pub fn mount(self: &Arc<Self>, path: &Path, is_disposable: bool) -> crate::Result<Mount> {
+    pub fn mount(self: &Arc<Self>, path: &Path, is_disposable: bool, writes: Writes) -> crate::Result<Mount> {
         // `is_durable` relies on this. A disposable directory is never used after a crash.
         if !is_disposable {
             fs::syncfs(&self.root).map_err(|errno| crate::error::io_error("sync", path)(errno.into()))?;
@@ -62,6 +79,7 @@ impl Overlay {
         let filesystem = OverlayFs {
             overlay: Arc::clone(self),
             runtime: Handle::current(),
+            writes,
             listings: Mutex::default(),
             statuses: Mutex::default(),
             last_handle: AtomicU64::new(0),
@@ -118,6 +136,15 @@ impl OverlayFs {
 impl Filesystem for OverlayFs {
     fn init(&mut self, _: &Request, config: &mut fuser::KernelConfig) -> Result<()> {
         let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        // The kernel would fetch the rest of a larger memory page before each write to it.
+        let fits_page = u64::try_from(rustix::param::page_size()).is_ok_and(|size| size <= PAGE);
+        if self.writes == Writes::Cached
+            && fits_page
+            && config.add_capabilities(InitFlags::FUSE_WRITEBACK_CACHE).is_ok()
+        {
+            let _ = config.set_max_write(CACHED_WRITE_MAX);
+            let _ = config.set_time_granularity(CACHED_TIME_STEP);
+        }
         Ok(())
     }
 
@@ -359,29 +386,36 @@ impl Filesystem for OverlayFs {
         _: FileHandle,
         offset: u64,
         data: &[u8],
-        _: WriteFlags,
+        flags: WriteFlags,
         _: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         self.overlay.pages.requests.fetch_add(1, Relaxed);
         self.overlay.nodes.lock().mark_changed(ino);
-        match self.overlay.file(ino) {
-            Ok((file, None)) => reply_written(file.write_all_at(data, offset), data.len(), reply),
+        let len = data.len();
+        let answer = move |overlay: &Overlay, written: Result<()>| {
+            // The writer of cached data has already continued, and the kernel does not send it again.
+            if let Err(error) = &written
+                && flags.contains(WriteFlags::FUSE_WRITE_CACHE)
+            {
+                overlay.pages.record_loss(error);
+            }
+            reply_written(written, len, reply);
+        };
+        let overlay: &Overlay = &self.overlay;
+        match overlay.file(ino) {
+            Ok((file, None)) => answer(overlay, file.write_all_at(data, offset)),
             Ok((file, Some(deferred))) => {
                 if let Some(written) = deferred.try_write(&file, offset, data) {
-                    return reply_written(written, data.len(), reply);
+                    return answer(overlay, written);
                 }
                 let data = data.to_vec();
                 self.spawn(move |overlay| {
-                    reply_written(
-                        deferred.write(&overlay.pages, &file, offset, &data),
-                        data.len(),
-                        reply,
-                    );
+                    answer(overlay, deferred.write(&overlay.pages, &file, offset, &data))
                 });
             }
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => answer(overlay, Err(error)),
         }
     }
 

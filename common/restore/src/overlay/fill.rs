@@ -58,7 +58,7 @@ impl Overlay {
             }
             work();
         });
-        self.files.iter().all(|file| file.is_complete()) && !pages.has_sync_failed()
+        self.files.iter().all(|file| file.is_complete()) && !pages.has_lost_writes()
     }
 
     /// Makes every page that is present durable.

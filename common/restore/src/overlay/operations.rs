@@ -235,6 +235,8 @@ impl Overlay {
 
     /// Opens a regular file for one more user.
     pub(super) fn open(&self, ino: u64) -> Result<()> {
+        // After a lost write, even the size of a file may be outdated.
+        self.pages.refuse_after_loss()?;
         if let Some((_, users)) = self.nodes.lock().get(ino).and_then(|node| node.open.as_mut()) {
             *users += 1;
             return Ok(());
@@ -263,6 +265,7 @@ impl Overlay {
 
     /// The open file of an inode.
     pub(super) fn file(&self, ino: u64) -> Result<(Arc<File>, Option<Arc<DeferredFile>>)> {
+        self.pages.refuse_after_loss()?;
         let mut nodes = self.nodes.lock();
         let node = nodes.get(ino).ok_or(Errno::BADF)?;
         let (file, _) = node.open.as_ref().ok_or(Errno::BADF)?;

@@ -1,13 +1,28 @@
 //! Changes the size, the times, the owner and the mode of a file below the mount.
 
 use super::{Overlay, replies::timespec};
+use crate::fuse::ROOT_INODE;
 use fuser::SetAttr;
 use rustix::fs::{self, AtFlags, Gid, Timestamps, Uid};
-use std::{fs::Metadata, io::Result};
+use std::{
+    fs::Metadata,
+    io::{ErrorKind, Result},
+};
 
 impl Overlay {
     /// Returns the new attributes.
     pub(super) fn set_attributes(&self, ino: u64, changes: SetAttr) -> Result<Metadata> {
+        match self.change(ino, changes) {
+            // The kernel sends the times that it has cached even after it has removed the file. It ignores the
+            // attributes in the reply, but would report an error to the next `syncfs`.
+            Err(error) if error.kind() == ErrorKind::NotFound && are_cached_times(changes) => {
+                self.metadata(ROOT_INODE)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn change(&self, ino: u64, changes: SetAttr) -> Result<Metadata> {
         let entry = || self.entry(&self.path(ino)?);
         if let Some(len) = changes.size {
             self.set_len(ino, len)?;
@@ -16,8 +31,13 @@ impl Overlay {
                 last_access: timespec(changes.atime),
                 last_modification: timespec(changes.mtime),
             };
-            let entry = entry()?;
-            fs::utimensat(&entry.dir, &entry.name[..], &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            // An open file may have lost its name. A failure would be reported by its `fsync` or `close`.
+            if let Ok((file, _)) = self.file(ino) {
+                fs::futimens(&*file, &times)?;
+            } else {
+                let entry = entry()?;
+                fs::utimensat(&entry.dir, &entry.name[..], &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            }
         }
         if changes.uid.is_some() || changes.gid.is_some() {
             let entry = entry()?;
@@ -30,4 +50,21 @@ impl Overlay {
         }
         self.metadata(ino)
     }
+}
+
+/// Whether a request contains only the times that a cached write changes.
+fn are_cached_times(changes: SetAttr) -> bool {
+    matches!(
+        changes,
+        SetAttr {
+            mode: None,
+            uid: None,
+            gid: None,
+            size: None,
+            atime: None,
+            mtime: Some(_),
+            ctime: Some(_),
+            ..
+        }
+    )
 }

@@ -16,7 +16,7 @@ use holdfast_restore::{
     RestoreError, Result, Snapshot,
     error::io_error,
     fuse::{self, MARK_INTERVAL, Mount, refusal},
-    overlay::{Arrival, DeferredFile, Extras, Overlay, PageMap, Pages},
+    overlay::{Arrival, DeferredFile, Extras, Overlay, PageMap, Pages, Writes},
     read::ranges::{ContentCache, RangeReader},
     scratch_processes, target_dir,
 };
@@ -127,10 +127,16 @@ impl Served {
         let overlays: Vec<_> = overlays
             .map(|(root, files)| Overlay::new(root, files, &pages, extras.take()))
             .collect();
+        let is_disposable = state.server.is_none();
+        let writes = if is_disposable {
+            Writes::Cached
+        } else {
+            Writes::Immediate
+        };
         // The data directory is mounted last, because a server can start as soon as it is.
         let mut mounts = Vec::new();
         for (overlay, tree) in overlays.iter().zip(&state.trees).rev() {
-            mounts.insert(0, overlay.mount(&tree.dir, state.server.is_none())?);
+            mounts.insert(0, overlay.mount(&tree.dir, is_disposable, writes)?);
         }
         let snapshot = snapshot.clone();
         let marking = tokio::spawn(async move {
@@ -150,7 +156,7 @@ impl Served {
         })
     }
 
-    /// Why the last fetch failed.
+    /// Why the last fetch failed, or why writes were lost.
     pub(crate) fn last_error(&self) -> Option<String> {
         self.pages.last_error()
     }
@@ -215,7 +221,7 @@ impl Served {
         files::remove(self.data_dir(), marker::NAME.as_bytes())?;
         let (mount, mut filling) = (&self.mounts[0], Some(self.start_filling()));
         while !mount.has_ended() {
-            if self.pages.has_sync_failed() {
+            if self.pages.has_lost_writes() {
                 return Err(io_error("sync", &self.state.trees[0].dir)(Errno::IO.into()));
             }
             if should_stop() {

@@ -276,14 +276,12 @@ impl ScratchServer {
         Server::scratch(&self.socket_dir(), scratch_settings::PORT, user, options)
     }
 
-    /// Adds the cause to an error of the server, which sees a failed fetch only as an I/O error.
+    /// Adds the cause to an error of the server, which sees a failed fetch or a lost write only as an I/O error.
     pub fn explain(&self, error: RestoreError) -> RestoreError {
         match self.served.as_ref().and_then(Served::last_error) {
-            Some(cause) if error.kind() != ErrorKind::Interrupted => DumpError::new(
-                error.kind(),
-                format!("{error} (the backup could not be read: {cause})"),
-            )
-            .into(),
+            Some(cause) if error.kind() != ErrorKind::Interrupted => {
+                DumpError::new(error.kind(), format!("{error} (cause: {cause})")).into()
+            }
             _ => error,
         }
     }

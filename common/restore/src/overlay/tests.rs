@@ -1,0 +1,183 @@
+//! Tests of a mounted overlay whose writes the kernel caches. They need root.
+
+use super::{DeferredFile, Overlay, PageMap, Pages, Writes, page_map};
+use crate::{
+    fuse::Mount,
+    read::ranges::{ContentCache, RangeReader, StoredFile},
+    testing::{Repo, dir, file, noise, snapshot},
+};
+use rustix::mount::{MountFlags, UnmountFlags};
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    os::{fd::AsFd as _, unix::fs::FileExt as _},
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering::SeqCst},
+};
+use tempfile::TempDir;
+
+const PAGE: usize = page_map::PAGE as usize;
+/// The name and the size of the deferred file.
+const TABLE: &str = "table";
+const TABLE_LEN: usize = 64 * PAGE;
+/// More than the disk can store.
+const EXCESSIVE_LEN: usize = 4 << 20;
+
+/// A file system of 2 MiB.
+struct SmallDisk(TempDir);
+
+impl SmallDisk {
+    fn new() -> Self {
+        let point = tempfile::tempdir().unwrap();
+        rustix::mount::mount("test", point.path(), "tmpfs", MountFlags::empty(), c"size=2m").unwrap();
+        Self(point)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(self.0.path(), UnmountFlags::DETACH);
+    }
+}
+
+struct Fixture {
+    // Declared before `_disk`, so that it is unmounted first.
+    _mount: Mount,
+    _disk: SmallDisk,
+    path: PathBuf,
+    overlay: Arc<Overlay>,
+    stored: Arc<StoredFile>,
+}
+
+impl Fixture {
+    fn new(reader: RangeReader, stored: Arc<StoredFile>) -> Self {
+        let disk = SmallDisk::new();
+        let path = disk.0.path().canonicalize().unwrap().join("data");
+        fs::create_dir(&path).unwrap();
+        File::create(path.join(TABLE))
+            .unwrap()
+            .set_len(stored.size)
+            .unwrap();
+        let maps = tempfile::tempfile().unwrap();
+        maps.set_len(PageMap::stored_len(stored.size)).unwrap();
+        let pages = Arc::new(Pages::new(reader, maps, false));
+        let root = File::open(&path).unwrap();
+        let table = DeferredFile::load(&pages, root.as_fd(), TABLE.into(), Arc::clone(&stored), 0).unwrap();
+        let overlay = Overlay::new(root.into(), vec![Arc::new(table)], &pages, None);
+        Self {
+            _mount: overlay.mount(&path, true, Writes::Cached).unwrap(),
+            _disk: disk,
+            path,
+            overlay,
+            stored,
+        }
+    }
+
+    /// The content of the deferred file according to its saved page map, as the next mount would show it.
+    fn saved_table(&self) -> Vec<u8> {
+        let pages = &self.overlay.pages;
+        let root = self.overlay.root.as_fd();
+        let table = DeferredFile::load(pages, root, TABLE.into(), Arc::clone(&self.stored), 0).unwrap();
+        let below = table.open(root).unwrap().unwrap();
+        table.read(pages, &below, 0, 2 * TABLE_LEN).unwrap()
+    }
+}
+
+fn original() -> Vec<u8> {
+    noise(1, TABLE_LEN)
+}
+
+async fn with_overlay(test: fn(&Fixture)) {
+    let trees = [("/data", dir([(TABLE, file(original()))]))];
+    let (snapshot, _store) = snapshot(&mut Repo::new(), &trees).await;
+    let found = snapshot.lookup(b"/data/table").await.unwrap();
+    let stored = StoredFile::of(&found.entry).unwrap();
+    let reader = RangeReader::new(snapshot.reader(), &ContentCache::new().unwrap());
+    let running = tokio::task::spawn_blocking(move || test(&Fixture::new(reader, stored)));
+    running.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_writes_share_a_request_and_are_saved_by_a_sync() {
+    with_overlay(|fixture| {
+        let table = File::options()
+            .write(true)
+            .open(fixture.path.join(TABLE))
+            .unwrap();
+        for value in 1..=200 {
+            table.write_all_at(&[value; PAGE], page_map::PAGE).unwrap();
+        }
+        table.sync_data().unwrap();
+        assert!(fixture.overlay.pages.requests.load(SeqCst) < 100);
+        let mut expected = original();
+        expected[PAGE..2 * PAGE].fill(200);
+        assert!(fixture.saved_table() == expected);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partial_pages_truncations_and_appends_keep_the_other_content() {
+    with_overlay(|fixture| {
+        let path = fixture.path.join(TABLE);
+        let mut expected = original();
+        let table = File::options().write(true).open(&path).unwrap();
+        // The kernel reads around the first write. It sends half of a missing page for the second.
+        for range in [
+            5 * PAGE + 7..5 * PAGE + 10,
+            30 * PAGE..30 * PAGE + PAGE / 2,
+            60 * PAGE..61 * PAGE,
+        ] {
+            expected[range.clone()].fill(1);
+            table
+                .write_all_at(&expected[range.clone()], range.start as u64)
+                .unwrap();
+        }
+        table.set_len(50 * page_map::PAGE + 3).unwrap();
+        expected.truncate(50 * PAGE + 3);
+        let mut appending = File::options().append(true).open(&path).unwrap();
+        appending.write_all(b"appended").unwrap();
+        expected.extend_from_slice(b"appended");
+        assert!(fs::read(&path).unwrap() == expected);
+
+        // A server with `fsync = off` only closes its files.
+        drop(appending);
+        drop(table);
+        fixture.overlay.sync().unwrap();
+        assert!(fixture.saved_table() == expected);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_times_of_removed_files_cause_no_errors() {
+    with_overlay(|fixture| {
+        let root = File::open(&fixture.path).unwrap();
+        let path = fixture.path.join("removed");
+        let mut open = File::create(&path).unwrap();
+        open.write_all(b"before").unwrap();
+        fs::remove_file(&path).unwrap();
+        open.write_all(b"after").unwrap();
+        open.sync_all().unwrap();
+
+        fs::remove_file(fixture.path.join(TABLE)).unwrap();
+        rustix::fs::syncfs(&root).unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_opened_read_or_synced_after_a_lost_write() {
+    with_overlay(|fixture| {
+        let table = File::open(fixture.path.join(TABLE)).unwrap();
+        let path = fixture.path.join("large");
+        // Closing the file sends the cached data.
+        let _ = fs::write(&path, vec![1; EXCESSIVE_LEN]);
+        let error = fixture.overlay.pages.last_error().unwrap();
+        assert!(error.contains("No space left"), "{error}");
+        assert!(File::open(&path).is_err());
+        assert!(table.read_exact_at(&mut [0; PAGE], 0).is_err());
+        assert!(table.sync_all().is_err());
+    })
+    .await;
+}
