@@ -1,4 +1,4 @@
-//! Fetches the missing pages of all deferred files in the background, with pauses while the mount is in use.
+//! Fetches the missing pages of all deferred files in the background, with pauses while clients use the mount.
 
 use super::{DeferredFile, Overlay, Pages};
 use crate::{RestoreError, Result, bounds::REGION_BYTES, read::content::SegmentReader, shown};
@@ -28,8 +28,8 @@ const DEMAND_INTERVALS_MAX: usize = 40;
 
 impl Overlay {
     /// Makes one attempt to fetch everything that is missing. Returns whether all files are now complete and durable.
-    /// Failures are recorded in the overlay's `Pages`.
-    pub fn fill(&self) -> bool {
+    /// Failures are recorded in the overlay's `Pages`. The fetch pauses only while `has_clients` returns true.
+    pub fn fill(&self, has_clients: impl Fn() -> bool + Sync) -> bool {
         let (pages, root) = (&*self.pages, self.root.as_fd());
         let (queue, has_failed) = (Mutex::new(self.files.iter()), AtomicBool::new(false));
         let fail = |error: RestoreError| {
@@ -44,7 +44,7 @@ impl Overlay {
             let next = || queue.lock().next();
             while let Some(file) = next() {
                 // Damage affects only its own region, but an outage or a full disk ends the attempt.
-                if let Err(error) = fill_file(pages, root, file, &mut loader, &fail) {
+                if let Err(error) = fill_file(pages, root, file, &mut loader, &fail, &has_clients) {
                     return fail(error.at(&file.path));
                 }
                 if !has_failed.load(Relaxed) {
@@ -78,6 +78,7 @@ fn fill_file(
     deferred: &DeferredFile,
     loader: &mut SegmentReader,
     on_damage: &impl Fn(RestoreError),
+    has_clients: &impl Fn() -> bool,
 ) -> Result<()> {
     if deferred.is_complete() {
         return Ok(());
@@ -104,11 +105,11 @@ fn fill_file(
         if (index + 1) % REGIONS_PER_SYNC == 0 {
             deferred.sync(pages, &file).map_err(failed)?;
         }
-        step.end(pages);
+        step.end(pages, has_clients());
     }
     let step = Step::begin(pages);
     deferred.sync(pages, &file).map_err(failed)?;
-    step.end(pages);
+    step.end(pages, has_clients());
     Ok(())
 }
 
@@ -128,7 +129,10 @@ impl Step {
         }
     }
 
-    fn end(self, pages: &Pages) {
+    fn end(self, pages: &Pages, has_clients: bool) {
+        if !has_clients {
+            return;
+        }
         let is_in_use = pages.requests.load(Relaxed) != self.requests;
         thread::park_timeout(pause_after(self.started.elapsed(), is_in_use));
         if pages.fetches.load(Relaxed) - self.fetches >= DEMAND_FETCHES_MIN {

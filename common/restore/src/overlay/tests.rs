@@ -204,3 +204,21 @@ async fn a_temporary_file_that_fills_the_disk_fails_only_its_writer() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fetch_during_recovery_keeps_the_writes_that_are_still_cached() {
+    with_overlay(|fixture| {
+        let table = File::options()
+            .write(true)
+            .open(fixture.path.join(TABLE))
+            .unwrap();
+        table.write_all_at(&[1; PAGE], 0).unwrap();
+        assert!(fixture.overlay.fill(|| false));
+        assert_eq!(fixture.overlay.files[0].missing_bytes(), 0);
+        table.sync_all().unwrap();
+        let mut expected = original();
+        expected[..PAGE].fill(1);
+        assert!(fixture.saved_table() == expected);
+    })
+    .await;
+}

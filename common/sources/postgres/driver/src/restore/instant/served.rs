@@ -39,8 +39,9 @@ use std::{
 
 /// Interval between checks for the end of the process.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The background fetch waits at most this long for the server, whose start it would slow down.
-const START_WAIT: Duration = Duration::from_secs(30);
+/// The background fetch waits at most this long for the server, so that it does not slow down a short recovery. During a
+/// longer one it runs without pauses, because replay uses only one core.
+const START_WAIT: Duration = Duration::from_secs(3);
 /// The first and the longest pause after a failed attempt to fetch. Attempts continue until the process is stopped.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// The directory for the temporary files of queries, which are the most likely to fill a disk.
@@ -173,15 +174,16 @@ impl Served {
     fn start_filling(&self) -> thread::JoinHandle<()> {
         let overlay = Arc::clone(&self.overlays[0]);
         thread::spawn(move || {
+            let answers_queries = || running::answers_queries(overlay.root.as_fd());
             let started = Instant::now();
-            while started.elapsed() < START_WAIT && !running::answers_queries(overlay.root.as_fd()) {
+            while started.elapsed() < START_WAIT && !answers_queries() {
                 thread::park_timeout(POLL_INTERVAL);
             }
             while is_paused_by_test("HOLDFAST_TEST_PAUSE_FILL") {
                 thread::park_timeout(POLL_INTERVAL);
             }
             let mut backoff = Backoff::between(RETRY_PAUSE);
-            while !overlay.fill() {
+            while !overlay.fill(answers_queries) {
                 thread::park_timeout(backoff.advance());
             }
         })
