@@ -42,7 +42,8 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED replaces the seed, whic
              HOLDFAST_BENCH_MINUTES (60: no round starts that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
              (tree,image,text; also many, text-image and real, which reads the directories in HOLDFAST_BENCH_FILES; or bucket, copies, daily,
-             dump, git, in-place, increments, logical, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
+             dump, features, git, in-place, increments, logical, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
+             HOLDFAST_BENCH_CASES (all; as in files-ls,git,small,far) selects the cases, sizes and links of features.
              HOLDFAST_BENCH_POSTGRES names the directory with the programs of another PostgreSQL version for increments.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.

@@ -23,7 +23,13 @@ run_bench() {
         need rclone rclone
         need_object_servers
     fi
-    if [[ ,${HOLDFAST_BENCH_DATA:-}, =~ ,(dump|postgres|postgres-restore|basebackup|increments|replay|streaming|logical|load), ]]; then
+    if [ "${HOLDFAST_BENCH_DATA:-}" = features ]; then
+        need rclone rclone
+        need_object_servers
+        need_redis
+        need_sshd
+    fi
+    if [[ ,${HOLDFAST_BENCH_DATA:-}, =~ ,(dump|features|postgres|postgres-restore|basebackup|increments|replay|streaming|logical|load), ]]; then
         need_postgres
         need pgbackrest pgbackrest
     fi

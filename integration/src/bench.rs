@@ -5,6 +5,7 @@ pub mod bucket;
 pub mod daily;
 mod data_sets;
 pub mod dump;
+pub mod features;
 pub mod git;
 pub mod holdfast;
 pub mod in_place;

@@ -185,6 +185,11 @@ fn reaped_ticks() -> anyhow::Result<u64> {
     tick_fields(std::process::id(), 13)
 }
 
+/// User and system seconds of the children that a running process has reaped.
+pub(super) fn reaped_cpu_s(pid: u32) -> anyhow::Result<f64> {
+    Ok(tick_fields(pid, 13)? as f64 / ticks_per_second())
+}
+
 fn ticks_per_second() -> f64 {
     rustix::param::clock_ticks_per_second() as f64
 }

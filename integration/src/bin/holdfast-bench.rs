@@ -8,8 +8,8 @@
 )]
 
 use holdfast_integration::bench::{
-    bucket, daily, dump, git, in_place, load, logical, postgres, recovery_plan, redis, replay, replication,
-    run, streaming,
+    bucket, daily, dump, features, git, in_place, load, logical, postgres, recovery_plan, redis, replay,
+    replication, run, streaming,
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -52,6 +52,9 @@ fn main() -> anyhow::Result<()> {
     }
     if plan.data.iter().any(|name| name == "dump") {
         return dump::run(&plan);
+    }
+    if plan.data.iter().any(|name| name == "features") {
+        return features::run(&plan, &variable("HOLDFAST_BENCH_CASES").unwrap_or_default());
     }
     if plan.data.iter().any(|name| name == "plan") {
         return recovery_plan::run(&plan);

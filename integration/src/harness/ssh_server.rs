@@ -1,4 +1,4 @@
-//! OpenSSH's server, or ProFTPD, on a loopback port. It offers only SFTP, to the current user with a generated key.
+//! OpenSSH's server, or ProFTPD, on a loopback port. It admits the current user with a generated key.
 
 use super::{Process, free_port, stdout_of, unpacked::Unpacked};
 use crate::wait;
@@ -23,8 +23,18 @@ pub struct SshServer {
 
 impl SshServer {
     /// Starts a server with the host keys `host` (Ed25519) and `host_ecdsa`, which accepts the key `client`.
-    /// `sftp_options` are passed to its SFTP server.
+    /// It offers only SFTP, and `sftp_options` are passed to its SFTP server.
     pub fn start(sftp_options: &str) -> Self {
+        Self::start_with(|dir| format!("ForceCommand internal-sftp -d {} {sftp_options}", dir.display()))
+    }
+
+    /// Like [`Self::start`], but it also runs commands, without the user's startup files.
+    pub fn with_shell() -> Self {
+        Self::start_with(|dir| format!("SetEnv HOME={}", dir.display()))
+    }
+
+    /// `setting` returns another line of the configuration, for the server's directory.
+    fn start_with(setting: impl FnOnce(&Path) -> String) -> Self {
         let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
         for (name, kind) in [
             ("host", "ed25519"),
@@ -37,7 +47,8 @@ impl SshServer {
         let mut config = format!(
             "ListenAddress 127.0.0.1:{port}\nHostKey {base}/host\nHostKey {base}/host_ecdsa\nPidFile none\n\
              AuthorizedKeysFile {base}/client.pub\nStrictModes no\nUsePAM no\nPasswordAuthentication no\n\
-             DisableForwarding yes\nSubsystem sftp internal-sftp\nForceCommand internal-sftp -d {base} {sftp_options}\n"
+             DisableForwarding yes\nSubsystem sftp internal-sftp\n{}\n",
+            setting(dir.path())
         );
         // OpenSSH 9.8 and later consist of several programs, which an unpacked package has in unusual places.
         for (setting, program) in [("SshdSessionPath", "sshd-session"), ("SshdAuthPath", "sshd-auth")] {
