@@ -98,11 +98,12 @@ impl Listing {
         self.undos.time_of(id, transactions, 0)
     }
 
-    /// Whether the undo of an incident has skipped conflicts, which only a retry undoes.
-    pub fn has_conflicts(&self, entry: &Entry) -> bool {
+    /// The hashes of the files with the conflicts that the undos of an incident have skipped, and that only a retry undoes.
+    pub fn conflicts_of(&self, entry: &Entry) -> Vec<String> {
         let id = entry.event.id;
         let undone_at = self.undos.time_of(id, entry.transactions, entry.ended_at);
-        undone_at.is_some() && self.undos.conflicts_time_of(id).is_some()
+        let hashes = self.undos.conflicts_of(id).into_keys();
+        hashes.filter(|_| undone_at.is_some()).map(String::from).collect()
     }
 
     /// Sets the time at which an incident was undone, completely or partly.

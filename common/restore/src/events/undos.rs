@@ -5,14 +5,17 @@
 //! | `ID`, `ID --single` | The incident, or the transaction. Version 0.3.0 writes and reads only these. |
 //! | `ID until TIME` | The incident, unless it continued after this time |
 //! | `ID part` | Some changes of the event remain, such as other columns, until its next complete undo |
-//! | `ID conflicts HASH` | Conflicts remain in the table or object whose name has this hash, until they are compared again |
+//! | `ID conflicts HASH` | The conflicts in the file with this hash remain, until they are compared again |
 //! | `ID rest HASH`, `ID rest` | A retry has compared those conflicts again, or an undo has compared all changes |
 //! | `pg-!TABLE` | A table that was skipped |
 //! | `pg-=A,B,…` | The commits at the hexadecimal positions A, A + B, and so on |
 
 use holdfast_core::UnixMillis;
 use holdfast_job::{event::EventId, wal::Lsn};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, BufRead},
+};
 
 const SKIPPED_PREFIX: &str = "pg-!";
 const COMMITS_PREFIX: &str = "pg-=";
@@ -113,14 +116,23 @@ impl Undos {
         format!("{id} part")
     }
 
-    /// The marker which states that an undo has skipped conflicts in a table or object.
-    pub fn marker_of_conflicts(id: &str, name: &str) -> String {
-        format!("{id} conflicts {}", hash_of(name))
+    /// The FNV-1a hash by which the markers identify a conflicts file.
+    pub fn hash_of(file: impl BufRead) -> io::Result<String> {
+        let mut hash = 0xCBF2_9CE4_8422_2325_u64;
+        for byte in file.bytes() {
+            hash = (hash ^ u64::from(byte?)).wrapping_mul(0x0100_0000_01B3);
+        }
+        Ok(format!("{hash:X}"))
     }
 
-    /// The marker which states that a retry has compared the conflicts in a table or object again.
-    pub fn marker_of_retried(id: &str, name: &str) -> String {
-        format!("{id} rest {}", hash_of(name))
+    /// The marker which states that an undo has skipped the conflicts in the file with this hash.
+    pub fn marker_of_conflicts(id: &str, hash: &str) -> String {
+        format!("{id} conflicts {hash}")
+    }
+
+    /// The marker which states that a retry has compared the conflicts in the file with this hash again.
+    pub fn marker_of_retried(id: &str, hash: &str) -> String {
+        format!("{id} rest {hash}")
     }
 
     /// The marker which states that an undo has compared all changes of an event, and so all earlier conflicts.
@@ -134,8 +146,8 @@ impl Undos {
         words.filter(|word| word.parse::<EventId>().is_ok()).collect()
     }
 
-    /// When an undo of an event last skipped conflicts that still remain.
-    pub(super) fn conflicts_time_of(&self, id: EventId) -> Option<UnixMillis> {
+    /// The hashes of an event's conflicts files that are yet to be retried, each with the time of its undo.
+    pub(super) fn conflicts_of(&self, id: EventId) -> BTreeMap<&str, UnixMillis> {
         let rest = Self::marker_of_rest(&id.to_string());
         let compared_at = |hash: &str| {
             let retried_at = self.events.get(&format!("{rest} {hash}"));
@@ -143,8 +155,7 @@ impl Undos {
         };
         self.starting_with(format!("{id} conflicts "))
             .filter(|(hash, at)| Some(*at) >= compared_at(hash))
-            .map(|(_, at)| at)
-            .max()
+            .collect()
     }
 
     /// The markers that have a prefix, each without it and with its time.
@@ -168,7 +179,7 @@ impl Undos {
         let has_skipped = (self.skipped.iter()).any(|(table, at)| Some(*at) == undone_at && has_table(table));
         let left_at = part_at
             .filter(|at| Some(*at) >= completed_at)
-            .max(self.conflicts_time_of(id));
+            .max(self.conflicts_of(id).into_values().max());
         left_at.max(undone_at.filter(|_| has_skipped || left_at.is_some()))
     }
 
@@ -176,14 +187,6 @@ impl Undos {
     pub fn lists_commits_of(&self, id: EventId) -> bool {
         self.ends.contains_key(&id.to_string())
     }
-}
-
-/// The FNV-1a hash of a name. Unlike the name, it fits into a marker, and is the same in every encoding.
-fn hash_of(name: &str) -> String {
-    let hash = name.bytes().fold(0xCBF2_9CE4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3)
-    });
-    format!("{hash:X}")
 }
 
 #[cfg(test)]
@@ -194,8 +197,9 @@ mod tests {
     fn conflicts_remain_until_they_are_compared_again() {
         let id: EventId = "pg-1-10-AB".parse().unwrap();
         let text = id.to_string();
-        let conflicts = |name: &str| Undos::marker_of_conflicts(&text, name);
-        let retried = |name: &str| Undos::marker_of_retried(&text, name);
+        let hash = |file: &str| Undos::hash_of(file.as_bytes()).unwrap();
+        let conflicts = |file: &str| Undos::marker_of_conflicts(&text, &hash(file));
+        let retried = |file: &str| Undos::marker_of_retried(&text, &hash(file));
         let runs = [
             (vec![text.clone(), conflicts("a")], Some(1)),
             // A table that was skipped follows.

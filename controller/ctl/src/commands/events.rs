@@ -45,9 +45,9 @@ pub(crate) struct EventRow {
     undone_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partly_undone_at: Option<String>,
-    /// Whether an undo has skipped conflicts, so that the rest needs `--retry`.
+    /// The hashes of the conflicts files that are left for `--retry`.
     #[serde(skip)]
-    pub(crate) has_conflicts: bool,
+    pub(crate) conflicts: Vec<String>,
     /// Why the state just before it cannot be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) not_recoverable: Option<String>,
@@ -93,7 +93,7 @@ impl EventRow {
             recurring: incident.job.is_some(),
             undone_at: incident.undone_at.and_then(output::time),
             partly_undone_at: incident.partly_undone_at.and_then(output::time),
-            has_conflicts: findings.listing.has_conflicts(incident),
+            conflicts: findings.listing.conflicts_of(incident),
             not_recoverable: findings.why_unrecoverable(event.id).map(str::to_owned),
             discarded: findings.discarded.contains(&event.id),
             restore_command: findings.restore_commands.get(&event.id).cloned(),
@@ -360,8 +360,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
         let into = if row.needs_url() { " --into URL" } else { "" };
         let undo = |row: &EventRow| format!("holdfastctl undo {source} {}{into}", row.id);
-        if row.has_conflicts {
-            let file = file_to_retry(row.id);
+        if let Some(file) = file_to_retry(row.id, &row.conflicts) {
             // The file is on the machine that did the work.
             let into = if Path::new(&file).exists() {
                 " --into URL"

@@ -26,13 +26,16 @@ use holdfast_net::trace::in_phase;
 use holdfast_restore::{
     RestoreOptions,
     client::{absolute, temporary_dir},
+    events::Undos,
     undo::{
         conflicts_name,
         driver::{self, Destination, Request},
     },
 };
 use std::{
-    path::{Path, PathBuf},
+    fs::File,
+    io::BufReader,
+    path::PathBuf,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -258,10 +261,18 @@ fn default_names(event: String) -> impl Iterator<Item = String> {
     })
 }
 
-/// The value for `--retry`: the event's newest conflicts file in the working directory, or else the name on an agent.
-pub(crate) fn file_to_retry(event: EventId) -> String {
-    let existing = default_names(event.to_string()).take_while(|name| Path::new(name).exists());
-    existing.last().unwrap_or_else(|| conflicts_name(event))
+/// The value for `--retry`, if conflicts files with these hashes remain. It is such a file in the working directory, or
+/// else the name on an agent.
+pub(crate) fn file_to_retry(event: EventId, hashes: &[String]) -> Option<String> {
+    if hashes.is_empty() {
+        return None;
+    }
+    let is_remaining = |name: &String| {
+        let hash = File::open(name).map(BufReader::new).and_then(Undos::hash_of);
+        hash.is_ok_and(|hash| hashes.contains(&hash))
+    };
+    let found = default_names(event.to_string()).find(is_remaining);
+    Some(found.unwrap_or_else(|| conflicts_name(event)))
 }
 
 /// Chooses an unused path for the conflicts. An earlier file may be the only record of the values that it lists.

@@ -134,8 +134,6 @@ struct Work<'c> {
 #[derive(Deserialize)]
 struct ListedConflict {
     change: Option<String>,
-    #[serde(alias = "object")]
-    table: Option<String>,
 }
 
 impl ListedConflict {
@@ -294,7 +292,7 @@ impl Changes {
                     // Before a retry, the user may have resolved conflicts by hand.
                     if has_changes || work.has_begun || self.retry.is_some() {
                         is_marked = true;
-                        for text in self.markers(work, choices, &outcome)? {
+                        for text in self.markers(work, choices, &outcome, run.conflicts)? {
                             writeln!(script, "{}", marker::statement(&text))?;
                         }
                     }

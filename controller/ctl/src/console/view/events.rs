@@ -94,7 +94,7 @@ pub(in crate::console) async fn search(
         },
         at: row.millis,
         is_undoable: row.is_undoable() && !row.needs_url(),
-        retry: row.has_conflicts.then(|| file_to_retry(row.id)),
+        retry: file_to_retry(row.id, &row.conflicts),
         is_recoverable: row.is_recoverable(),
         lines: row.lines(),
     });

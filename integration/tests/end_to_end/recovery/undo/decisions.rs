@@ -187,3 +187,29 @@ fn skipped_conflicts_outlast_the_undo_of_a_skipped_table() {
     assert_eq!(shop.sql("SELECT plan FROM accounts WHERE id = 1"), "paid");
     assert!(shop.events(&[])[0]["undone_at"].is_string());
 }
+
+#[test]
+fn the_conflicts_of_two_undos_in_one_table_each_need_their_retry() {
+    let shop = Shop::start(ACCOUNTS);
+    shop.sql(
+        "BEGIN; DELETE FROM accounts WHERE id > 1000; COMMIT;
+        BEGIN; DELETE FROM accounts; COMMIT",
+    );
+    let items = shop.events(&[]);
+    let event = items[0]["id"].as_str().unwrap();
+    let second = items[1]["id"].as_str().unwrap();
+    shop.sql("INSERT INTO accounts VALUES (1, 'later'), (2000, 'later')");
+    let _ = shop
+        .undo(event, &["--yes", "--skip-conflicts", "--exclude", second])
+        .ok();
+    let _ = shop.undo(event, &["--yes", "--skip-conflicts"]).ok();
+    shop.sql("DELETE FROM accounts WHERE plan = 'later'");
+    for file in [format!("undo-{event}.jsonl"), format!("undo-{event}-2.jsonl")] {
+        assert!(shop.events(&[])[0]["partly_undone_at"].is_string());
+        let advice = shop.world.cluster.ctl(["events", SOURCE]).ok().stderr;
+        assert!(advice.contains(&format!("--retry {file}")), "{advice}");
+        let _ = shop.undo(event, &["--yes", "--retry", &file]).ok();
+    }
+    assert_eq!(shop.sql("SELECT count(*) FROM accounts"), "2000");
+    assert!(shop.events(&[])[0]["undone_at"].is_string());
+}

@@ -1,18 +1,19 @@
 //! Chooses the markers with which an undo records what it has reverted, and what remains.
 
-use super::{Changes, Choices, ListedConflict, Work};
+use super::{Changes, Choices, Work};
 use crate::{Result, undo::read};
 use holdfast_job::undo::Outcome;
 use holdfast_restore::events::Undos;
-use std::{collections::BTreeSet, io::BufRead as _};
+use std::path::Path;
 
 impl Changes {
-    /// The markers of a committed undo.
+    /// The markers of a committed undo. `saved` is the path of its conflicts file.
     pub(super) fn markers(
         &self,
         work: &Work<'_>,
         choices: &Choices,
         outcome: &Outcome,
+        saved: Option<&Path>,
     ) -> Result<Vec<String>> {
         // No transaction is undone completely, so a later undo must select them all again.
         if work.selection.is_partial {
@@ -22,11 +23,16 @@ impl Changes {
         if markers.is_empty() {
             markers.push(self.event.clone());
         }
-        let retried = self.retried_names()?;
+        let retried = self.retry.as_deref().map(hash_of).transpose()?;
+        let skipped = match saved {
+            _ if outcome.conflicts() == 0 => None,
+            Some(path) => Some(hash_of(path)?),
+            // No retry resolves these.
+            None => Some(String::new()),
+        };
         for id in self.event_ids(choices) {
-            let skipped = outcome.items.iter().filter(|item| item.conflicts > 0);
-            markers.extend(skipped.map(|item| Undos::marker_of_conflicts(id, &item.name)));
-            markers.extend(retried.iter().map(|name| Undos::marker_of_retried(id, name)));
+            markers.extend(skipped.iter().map(|hash| Undos::marker_of_conflicts(id, hash)));
+            markers.extend(retried.iter().map(|hash| Undos::marker_of_retried(id, hash)));
         }
         Ok(markers)
     }
@@ -35,15 +41,8 @@ impl Changes {
     pub(super) fn event_ids<'c>(&'c self, choices: &'c Choices) -> impl Iterator<Item = &'c str> {
         Undos::events_of(choices.markers.iter().chain([&self.event])).into_iter()
     }
+}
 
-    /// The tables and objects in the conflicts file of a retry.
-    fn retried_names(&self) -> Result<BTreeSet<String>> {
-        let mut names = BTreeSet::new();
-        if let Some(path) = &self.retry {
-            for line in read::open(path)?.split(b'\n') {
-                names.extend(ListedConflict::parse(&line?, path)?.table);
-            }
-        }
-        Ok(names)
-    }
+fn hash_of(path: &Path) -> Result<String> {
+    Ok(Undos::hash_of(read::open(path)?)?)
 }
