@@ -8,7 +8,9 @@ mod bulk;
 mod capture;
 mod catalog;
 mod columns;
+mod fates;
 mod fill;
+mod later_keys;
 mod live;
 mod marker;
 mod merge;
@@ -18,6 +20,7 @@ mod sample;
 mod schema;
 
 pub use capture::{Capture, Options};
+pub use later_keys::LaterKeys;
 pub use live::{Changes, Choices, Run};
 pub use read::{Blocks, Places};
 pub use schema::{RenamedState, Renames};

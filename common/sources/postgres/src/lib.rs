@@ -56,9 +56,9 @@ pub use data_dir::{
 };
 pub use error::PgError;
 pub use events::{
-    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Incident, LeftOut,
-    LogicalScan, LogicalTable, LogicalTransaction, MarkScan, ScanEnd, Selected, Selection, Stamp, Step,
-    Summary, Unresolved, Versions, place_of_key,
+    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Fate, Incident, LastBatch,
+    LaterWork, LeftOut, LogicalScan, LogicalTable, LogicalTransaction, MarkScan, ScanEnd, Selected,
+    Selection, Stamp, Step, Summary, Unresolved, Versions, place_of_key,
 };
 pub use holdfast_core::Generation;
 pub use holdfast_job::wal::{Lsn, SystemId, TimelineId};

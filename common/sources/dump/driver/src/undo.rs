@@ -20,7 +20,7 @@ pub use target::Target;
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, Stop};
 use holdfast_dump::{
     DumpError,
-    undo::{Capture, Changes, Choices, Options, Run},
+    undo::{Capture, Changes, Choices, Options, Places, Run},
 };
 use holdfast_job::undo::Outcome;
 use holdfast_restore::{
@@ -43,6 +43,8 @@ pub struct Request {
     pub recover_to: RecoverTo,
     /// What to undo.
     pub options: Options,
+    /// The rows of the incident's last batch, if another one may have followed.
+    pub last_batch: Places,
     /// The directory below which the scratch server and the spooled changes are stored.
     pub temporary_dir: PathBuf,
 }
@@ -50,6 +52,8 @@ pub struct Request {
 /// The changes of an incident. No server runs and no lock is held. The spooled changes are removed on drop.
 pub struct Undo {
     changes: Changes,
+    /// The rows whose keys follow those of [`Request::last_batch`].
+    next_batch: Places,
     target: Live,
     notes: Vec<String>,
     _dir: Workspace,
@@ -100,6 +104,7 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
         backup,
         mut recover_to,
         options,
+        last_batch,
         temporary_dir,
     } = request;
     let dir = Workspace::create(&temporary_dir)?;
@@ -120,10 +125,14 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
     let mut foreign = std::mem::take(&mut target.foreign).into_iter();
     let mut states = States::new(job, &backup, recover_to, &target);
     let stop = |lsn, is_inclusive| Stop { lsn, is_inclusive };
-    for step in &target.incident.steps {
+    let mut next_batch = Places::new();
+    for (index, step) in target.incident.steps.iter().enumerate() {
         let others = foreign.next().unwrap_or_default();
         capture.ignore(others.removed);
         states.read(stop(step.first, false), |client| {
+            if index == 0 {
+                next_batch = capture.rows_after(client, &last_batch)?;
+            }
             capture.before(client, &step.files, &step.whole)
         })?;
         capture.ignore(others.added);
@@ -146,6 +155,7 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
     notes.extend(target.incident.notes.iter().cloned());
     Ok(Undo {
         changes,
+        next_batch,
         target: Live::Physical(Box::new(target)),
         notes,
         _dir: dir,

@@ -127,14 +127,14 @@ impl TableName {
 /// A table that was created, altered, renamed or dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedTable {
-    pub(super) table: TableName,
+    pub(crate) table: TableName,
     /// Whether a table of this name has rows to restore afterwards.
     pub(super) needs_copy: bool,
     /// The first commit that is known to have changed its definition.
     pub(super) since_lsn: Option<u64>,
     /// The table of this name afterwards. Version 0.4.0 does not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) layout: Option<Layout>,
+    pub(crate) layout: Option<Layout>,
 }
 
 /// Why a change cannot be replayed.

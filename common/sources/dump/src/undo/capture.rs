@@ -1,9 +1,11 @@
 //! Collects the net changes of an incident from the states around its steps.
 
+mod batches;
 mod replayed;
 
 use super::{
     catalog::{Catalog, Kind, Table, refusal},
+    fates,
     live::{Changes, Subject},
     merge::{Counts, merge},
     read::{self, Blocks, Places, Selection},
@@ -12,6 +14,7 @@ use super::{
 };
 use crate::{Client, DumpError, Result};
 use holdfast_core::ErrorKind;
+use holdfast_postgres::LaterWork;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -32,8 +35,8 @@ pub struct Options {
     pub steps: usize,
     /// Whether the incident was undone before.
     pub is_repeat: bool,
-    /// The tables, as `[DATABASE.]SCHEMA.TABLE`, in which a later transaction updated nearly all rows that were added since.
-    pub updated_since: BTreeSet<Vec<u8>>,
+    /// What other transactions have done since, by `[DATABASE.]SCHEMA.TABLE`.
+    pub later: BTreeMap<Vec<u8>, LaterWork>,
     /// The conflicts file of an earlier undo. Only the rows that it lists are undone.
     pub retry: Option<PathBuf>,
 }
@@ -299,11 +302,12 @@ impl Capture {
                 continue;
             };
             if fs::metadata(&path)?.len() > 0 {
-                let is_updated_since = self
+                let named = self
                     .options
-                    .updated_since
+                    .later
                     .iter()
-                    .any(|name| tracked.layout.is_named(name));
+                    .filter(|(name, _)| tracked.layout.is_named(name));
+                let later = Vec::from_iter(named.map(|(_, work)| work));
                 let mut subject = Subject {
                     name: tracked.layout.name,
                     columns: tracked.layout.columns,
@@ -314,13 +318,17 @@ impl Capture {
                     toast: None,
                     is_rewritten: tracked.is_rewritten,
                     is_repeat: self.options.is_repeat || self.options.retry.is_some(),
-                    is_updated_since,
+                    is_updated_since: later.iter().any(|work| work.is_updated),
+                    has_gap: later.iter().any(|work| work.has_gap),
                     sequences: tracked.sequences,
                     path,
                     sample: None,
                 };
                 if let Some(spooled) = &tracked.sample {
                     subject.sample = Some(sample::without_changes(&subject, spooled)?);
+                }
+                for work in later {
+                    fates::mark_versions(&mut subject, work)?;
                 }
                 subjects.push(subject);
             }

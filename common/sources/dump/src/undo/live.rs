@@ -112,8 +112,10 @@ pub(super) struct Subject {
     pub is_rewritten: bool,
     /// Whether an earlier undo may have removed the inserted rows. That includes an earlier retry.
     pub is_repeat: bool,
-    /// Whether a later transaction updated nearly all rows that were added since.
+    /// Whether later transactions updated nearly all rows that were added since.
     pub is_updated_since: bool,
+    /// Whether the backups lack some of its later changes.
+    pub has_gap: bool,
     pub sequences: Vec<serde_json::Value>,
     #[serde(skip)]
     pub path: PathBuf,
@@ -434,7 +436,7 @@ impl Changes {
     ) -> Result<()> {
         writeln!(
             script,
-            "COPY undo_changes (tab, identity, is_disputed, old_place, old, new_place, new_xmin, new) FROM STDIN (ENCODING {});",
+            "COPY undo_changes (tab, identity, dispute, old_place, old, new_place, new_xmin, new) FROM STDIN (ENCODING {});",
             literal(&self.encoding)
         )?;
         let mut changes = read::open(&part.path)?;

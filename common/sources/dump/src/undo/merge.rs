@@ -13,6 +13,7 @@ use std::{
 /// A null field in the text format of `COPY`.
 pub(super) const NULL: &[u8] = b"\\N";
 const TRUE: &[u8] = b"t";
+pub(super) const FALSE: &[u8] = b"f";
 
 /// One line in the text format of `COPY`. The fields are not decoded.
 #[derive(Debug, Default, PartialEq)]
@@ -20,8 +21,8 @@ pub(super) struct Change {
     /// The hash of the key, by which the files are sorted. Without a key, the hash of the row and its number among
     /// identical rows.
     pub identity: Vec<u8>,
-    /// `t` if another transaction changed the row between two steps.
-    pub is_disputed: Vec<u8>,
+    /// `t` if another transaction changed the row between two steps, one of the marks of `fates.rs`, or else `f`.
+    pub dispute: Vec<u8>,
     /// The `ctid` of the old row. After `read::link`, it is the `new_place` of the row's last version, unless that is the
     /// new row.
     pub old_place: Vec<u8>,
@@ -59,7 +60,7 @@ impl Change {
         };
         Ok(Some(Self {
             identity: field(b'\t')?,
-            is_disputed: field(b'\t')?,
+            dispute: field(b'\t')?,
             old_place: field(b'\t')?,
             old: field(b'\t')?,
             new_place: field(b'\t')?,
@@ -71,7 +72,7 @@ impl Change {
     pub fn write(&self, output: &mut impl Write) -> Result<()> {
         for field in [
             &self.identity,
-            &self.is_disputed,
+            &self.dispute,
             &self.old_place,
             &self.old,
             &self.new_place,
@@ -87,7 +88,7 @@ impl Change {
     /// Whether both rows are versions of the same one, and only the incident changed it.
     pub fn is_plain_update(&self) -> bool {
         let is_replaced = self.old_place.contains(&b':') && self.old_place != self.new_place;
-        self.old != NULL && self.new != NULL && self.is_disputed != TRUE && !is_replaced
+        self.old != NULL && self.new != NULL && self.dispute == FALSE && !is_replaced
     }
 
     /// Keeps one of the two places that `read::link` wrote. An ordinary update needs no link, and its earlier place shows
@@ -104,7 +105,7 @@ impl Change {
 
     /// The net effect of this change and a later one to the same key, if there is any.
     fn then(mut self, later: Self) -> Option<Self> {
-        let mut is_disputed = self.is_disputed == TRUE || later.is_disputed == TRUE;
+        let mut is_disputed = self.dispute == TRUE || later.dispute == TRUE;
         if self.new != later.old {
             match rebase(&self.old, &self.new, &later.old) {
                 Some(old) => self.old = old,
@@ -112,7 +113,7 @@ impl Change {
             }
         }
         if is_disputed {
-            self.is_disputed = TRUE.to_vec();
+            self.dispute = TRUE.to_vec();
             if self.old == NULL && later.new == NULL {
                 self.old = later.old;
             }

@@ -34,12 +34,16 @@ pub(super) type Redefined = BTreeMap<u32, Option<RowCounts>>;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct TableChange {
+    /// Zero in a logical stream, and if the table is unknown.
+    pub(super) oid: u32,
     pub(super) rows: RowCounts,
     /// The approximate number of rows before the change, or zero if unknown.
     pub(super) size: u64,
     pub(super) is_created: bool,
     pub(super) is_dropped: bool,
     pub(super) is_truncated: bool,
+    /// Whether it or a partition was truncated or rewritten.
+    pub(super) has_new_file: bool,
     /// Whether its definition changed in any way.
     pub(super) is_altered: bool,
     /// The files without a primary key or unique constraint that `COPY` filled, as when a dump is loaded.
@@ -218,9 +222,10 @@ impl Commit {
     }
 
     fn table(&mut self, catalog: &Catalog, row: &Row) -> &mut TableChange {
-        self.tables
-            .entry(catalog.table_name(self.database, row))
-            .or_default()
+        let name = catalog.table_name(self.database, row);
+        let table = self.tables.entry(name).or_default();
+        table.oid = row.oid;
+        table
     }
 
     fn add_definitions(
@@ -241,6 +246,9 @@ impl Commit {
             redefined.insert(oid, None);
             if history.after.is_none() || history.has_new_file() {
                 self.whole.insert(class.file);
+            }
+            if history.has_new_file() {
+                self.table(catalog, database.root(row)).has_new_file = true;
             }
             if history.after.is_none() {
                 self.table(catalog, row).is_dropped = true;

@@ -192,7 +192,7 @@ impl Group {
             && commit::damage(&self.lost, &self.tables, None).iter().any(is_loss)
     }
 
-    fn is_unusual(&self) -> bool {
+    pub(super) fn is_unusual(&self) -> bool {
         self.burst
             .as_ref()
             .is_some_and(|burst| burst.is_unusual(&self.tables))

@@ -93,7 +93,7 @@ struct State {
     /// Their catalog changes, by their ID and a sequence number, with the OID of the database.
     changes: BTreeMap<(u32, u64), (u32, Change)>,
     next_sequence: u64,
-    /// What they have written, while `tracker` needs it.
+    /// What they have written, if there is a `tracker`.
     written: BTreeMap<(u32, FileId), Written>,
     /// The markers that they have written to identify themselves as an undo.
     open_undos: BTreeMap<u32, String>,
@@ -494,9 +494,9 @@ impl State {
     ) -> Option<()> {
         let key = (record.xid()?, body.block(0)?.file);
         self.counts.entry(key).or_default().add(counts);
-        if self.tracker.as_ref().is_some_and(Tracker::is_open) {
+        if self.tracker.is_some() {
             let written = self.written.entry(key).or_default();
-            written.add(versions::changes_in(operation, body).as_deref());
+            written.add(versions::changes_in(record.at, operation, body).as_deref());
             for block in &body.blocks {
                 written.blocks.add(block.number..=block.number);
             }

@@ -4,8 +4,9 @@ use super::{
     commit::Commit,
     group::Group,
     incident::{Incident, Unresolved},
+    last_batch::{Batches, LastBatch},
+    later::{Later, LaterWork},
     nearby::{LeftOut, Nearby, Stamp},
-    refills::Refills,
     selection::{Edge, Selection, is_named},
     steps::Steps,
     versions::Versions,
@@ -46,8 +47,10 @@ pub struct Selected {
     pub missing: Vec<Mark>,
     /// The changed tables, as `DATABASE.SCHEMA.TABLE`.
     pub tables: BTreeSet<Vec<u8>>,
-    /// The `tables` in which a later transaction updated nearly all rows that were added since.
-    pub updated_since: BTreeSet<Vec<u8>>,
+    /// What other transactions have done to each of the `tables` since.
+    pub later: BTreeMap<Vec<u8>, LaterWork>,
+    /// Set if the scan has proposed a series of batches, and a smaller transaction follows it.
+    pub last_batch: Option<LastBatch>,
 }
 
 impl Selected {
@@ -69,7 +72,8 @@ pub(super) struct Tracker {
     /// The first transaction alone.
     first: Members,
     nearby: Nearby,
-    refills: Refills,
+    later: Later,
+    batches: Batches,
     tables: BTreeSet<Vec<u8>>,
     has_dropped_table: bool,
     before_rebuild: Option<Mark>,
@@ -121,7 +125,7 @@ impl Tracker {
     }
 
     /// Whether further transactions may be selected.
-    pub(super) fn is_open(&self) -> bool {
+    fn is_open(&self) -> bool {
         !self.unseen.is_empty()
             || !self.followed.is_empty()
             || matches!(self.selection.range, Some((_, Edge::Time(_))))
@@ -137,7 +141,12 @@ impl Tracker {
             .as_ref()
             .is_some_and(|(oid, _)| *oid != commit.database);
         if !is_elsewhere {
-            self.refills.observe(commit, is_selected);
+            let changed = self.later.observe(commit, is_selected, group);
+            if is_selected {
+                self.batches.add_selected(commit, changed);
+            } else if !is_undone && !self.selection.excluded.contains(&commit.mark) {
+                self.batches.add_other(commit, changed);
+            }
         }
         if is_elsewhere {
             self.has_other_database |= is_selected;
@@ -202,6 +211,7 @@ impl Tracker {
     }
 
     pub(super) fn close(&mut self, group: &Group) {
+        self.later.close(group.first, group.is_unusual());
         if let Some((events, 2..)) = self
             .followed
             .remove(&group.first)
@@ -227,6 +237,9 @@ impl Tracker {
             .zip(self.nearby.edges)
             .ok_or(Unresolved::NotFound)?;
         let (steps, foreign) = members.steps.finish();
+        let selection = &self.selection;
+        let is_proposed =
+            !selection.events.is_empty() && selection.range.is_none() && selection.end.is_none();
         let note = "there are more similar transactions nearby than could be counted";
         Ok(Selected {
             incident: Incident {
@@ -252,7 +265,8 @@ impl Tracker {
             singles: self.singles,
             covered: self.covered,
             tables: self.tables,
-            updated_since: self.refills.into_updated(),
+            later: self.later.finish(),
+            last_batch: self.batches.finish().filter(|_| is_proposed),
             commits: self.commits,
             decided_until: self.decided_until,
             has_other_database: self.has_other_database,

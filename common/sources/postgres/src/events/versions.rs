@@ -13,18 +13,29 @@ const VERSIONS_MAX: usize = 500_000;
 /// The block and the line pointer of a row version.
 pub(super) type Place = (u32, u16);
 
+/// The file number, the block and the line pointer of a row version.
+pub type Version = (u32, u32, u16);
+
+/// The insertion, update or deletion of one row.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct RowChange {
+    /// The WAL position.
+    pub(super) at: u64,
+    pub(super) old: Option<Place>,
+    pub(super) new: Option<Place>,
+}
+
 /// What a transaction wrote to one file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) blocks: Blocks,
-    /// 1 for each added version, and -1 for each removed one.
-    changes: Vec<(Place, i8)>,
+    changes: Vec<RowChange>,
     is_incomplete: bool,
 }
 
 impl Written {
     /// `None` stands for unknown changes.
-    pub(super) fn add(&mut self, changes: Option<&[(Place, i8)]>) {
+    pub(super) fn add(&mut self, changes: Option<&[RowChange]>) {
         match changes.filter(|new| !self.is_incomplete && self.changes.len() + new.len() <= CHANGES_MAX) {
             Some(new) => self.changes.extend(new),
             None => (self.changes, self.is_incomplete) = (Vec::new(), true),
@@ -34,6 +45,13 @@ impl Written {
     pub(super) fn merge(&mut self, other: &Self) {
         self.blocks.merge(&other.blocks);
         self.add((!other.is_incomplete).then_some(&other.changes));
+    }
+
+    /// The changes in the order in which they were made, if they are known.
+    pub(super) fn in_order(&self) -> Option<Vec<RowChange>> {
+        let mut changes = self.changes.clone();
+        changes.sort_by_key(|change| change.at);
+        (!self.is_incomplete).then_some(changes)
     }
 }
 
@@ -51,14 +69,18 @@ pub(super) fn new_place(body: &Body<'_>) -> Option<Place> {
     Some((body.block(0)?.number, Reader::at(body.main, 12).u16()?))
 }
 
-/// The changes of a heap record. Without an operation, it is a `MULTI_INSERT`.
-pub(super) fn changes_in(operation: Option<u8>, body: &Body<'_>) -> Option<Vec<(Place, i8)>> {
+/// The changes of the heap record at a position. Without an operation, it is a `MULTI_INSERT`.
+pub(super) fn changes_in(at: u64, operation: Option<u8>, body: &Body<'_>) -> Option<Vec<RowChange>> {
     let (block, number_at) = (body.block(0)?, |offset| Reader::at(body.main, offset).u16());
-    let added = |line| ((block.number, line), 1);
+    let change = |old, new| RowChange { at, old, new };
+    let added = |line| change(None, Some((block.number, line)));
     match operation {
         Some(heap::INSERT) => Some(vec![added(number_at(0)?)]),
-        Some(heap::DELETE) => Some(vec![(old_place(heap::DELETE, body)?, -1)]),
-        Some(update) => Some(vec![(old_place(update, body)?, -1), (new_place(body)?, 1)]),
+        Some(heap::DELETE) => Some(vec![change(Some(old_place(heap::DELETE, body)?), None)]),
+        Some(update) => Some(vec![change(
+            Some(old_place(update, body)?),
+            Some(new_place(body)?),
+        )]),
         None if block.is_new => Some((1..=number_at(2)?).map(added).collect()),
         None => (0..number_at(2)?)
             .map(|index| number_at(4 + 2 * usize::from(index)).map(added))
@@ -66,13 +88,13 @@ pub(super) fn changes_in(operation: Option<u8>, body: &Body<'_>) -> Option<Vec<(
     }
 }
 
-/// The net effect of some transactions. A row version is given by its file number, block and line pointer.
+/// The net effect of some transactions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Versions {
     /// The versions that existed before the transactions, and that they deleted or replaced.
-    pub removed: BTreeSet<(u32, u32, u16)>,
+    pub removed: BTreeSet<Version>,
     /// The versions that they wrote, and did not remove again.
-    pub added: BTreeSet<(u32, u32, u16)>,
+    pub added: BTreeSet<Version>,
 }
 
 impl Versions {
@@ -80,11 +102,15 @@ impl Versions {
     pub(super) fn of<'w>(files: impl Iterator<Item = (u32, Option<&'w Written>)>) -> Option<Self> {
         let mut sums = BTreeMap::<_, i32>::new();
         for (file, written) in files {
-            for ((block, line), change) in &written
+            for change in &written
                 .filter(|written| !written.is_incomplete && sums.len() < VERSIONS_MAX)?
                 .changes
             {
-                *sums.entry((file, *block, *line)).or_default() += i32::from(*change);
+                for (place, sign) in [(change.old, -1), (change.new, 1)] {
+                    if let Some((block, line)) = place {
+                        *sums.entry((file, block, line)).or_default() += sign;
+                    }
+                }
             }
         }
         let with_sign = |sign| {

@@ -243,3 +243,35 @@ fn events_are_narrowed_to_a_table_and_its_columns() {
         assert_eq!(protected.incidents(&["--table", table]).len(), count, "{table}");
     }
 }
+
+#[test]
+fn a_new_row_with_the_key_of_a_deleted_one_is_a_conflict() {
+    let protected = start("");
+    let db = &protected.db;
+    db.sql("UPDATE users SET name = 'lost'");
+    let id = newest(&protected);
+    db.sql("DELETE FROM users WHERE id IN (7, 8)");
+    db.sql("INSERT INTO users VALUES (7, 'lost')");
+    protected.wait_protected();
+    let conflict = ErrorKind::Conflict.exit_code().into();
+    assert_reports(protected.undo(&id, &["--yes"]), conflict, "1 conflict");
+    assert_eq!(db.sql(INTACT), "0");
+}
+
+#[test]
+fn an_emptied_table_that_was_renamed_and_has_new_rows_needs_a_decision() {
+    let protected = start("");
+    let db = &protected.db;
+    db.sql("DELETE FROM users");
+    let id = newest(&protected);
+    db.sql("INSERT INTO users VALUES (4001, 'new', 2), (4002, 'new', 3)");
+    db.sql("ALTER TABLE users RENAME TO people; UPDATE people SET visits = visits * 100");
+    protected.wait_protected();
+    let unsupported = ErrorKind::Unsupported.exit_code().into();
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        unsupported,
+        "--convert public.users.visits",
+    );
+    assert_eq!(db.sql("SELECT count(*) FROM people"), "2");
+}

@@ -259,3 +259,54 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
         "{events:?}"
     );
 }
+
+#[test]
+fn a_new_row_with_the_key_of_a_deleted_one_is_a_conflict() {
+    let shop = Shop::start(USERS);
+    let event = &shop.accident("UPDATE users SET price = 0");
+    shop.sql("UPDATE users SET name = 'Edited' WHERE id IN (70, 80)");
+    shop.sql("DELETE FROM users WHERE id IN (70, 90)");
+    shop.sql("INSERT INTO users VALUES (70, 'New', 0)");
+    shop.world.archive_all();
+    let _ = shop.undo(event, &["--yes"]).expect_code(code(Conflict));
+    let _ = shop.undo(event, &["--yes", "--skip-conflicts"]).ok();
+    assert_eq!(shop.sql("SELECT * FROM users WHERE price <> 1"), "70|New|0");
+}
+
+#[test]
+fn a_conversion_in_batches_of_a_renamed_and_emptied_table_needs_a_decision() {
+    let shop = Shop::start(USERS);
+    let event = &shop.accident("TRUNCATE users");
+    shop.sql("INSERT INTO users SELECT n, 'New', 2 FROM generate_series(4001, 4004) n");
+    shop.sql("ALTER TABLE users RENAME TO people");
+    for half in 0..2 {
+        shop.sql(&format!(
+            "UPDATE people SET price = price * 100 WHERE id % 2 = {half}"
+        ));
+    }
+    shop.world.archive_all();
+    let refusal = shop.undo(event, &["--yes"]).expect_code(code(Unsupported));
+    assert!(
+        refusal.stderr.contains("--convert public.users.price"),
+        "{refusal:?}"
+    );
+    assert_eq!(shop.sql("SELECT count(*) FROM people"), "4");
+}
+
+#[test]
+fn a_last_batch_whose_only_row_moved_before_the_backup_needs_a_decision() {
+    let shop = Shop::start(&format!(
+        "{USERS} UPDATE users SET name = 'Moved' WHERE id = 2001"
+    ));
+    shop.sql(
+        "BEGIN; UPDATE users SET price = 0 WHERE id <= 1000; COMMIT;
+        BEGIN; UPDATE users SET price = 0 WHERE id BETWEEN 1001 AND 2000; COMMIT;
+        BEGIN; UPDATE users SET price = 0 WHERE id = 2001; COMMIT",
+    );
+    let items = shop.events(&["--all"]);
+    let event = items[0]["id"].as_str().unwrap();
+    let last = items[2]["id"].as_str().unwrap();
+    assert_stops(&shop, event, &format!("--include {last}"));
+    let _ = shop.undo(event, &["--yes", "--include", last]).ok();
+    assert_eq!(shop.sql("SELECT DISTINCT price FROM users"), "1");
+}

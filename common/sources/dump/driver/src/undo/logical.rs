@@ -20,7 +20,7 @@ use holdfast_dump::{
         incident::{Incident, Transaction},
         note::TableName,
     },
-    undo::{Capture, Options},
+    undo::{Capture, Changes, LaterKeys, Options, Places},
 };
 use holdfast_job::{
     event::EventId,
@@ -140,7 +140,7 @@ pub(super) async fn prepare(
             changes_schema: true,
             steps: 1,
             is_repeat: found.selected.incident.undone_at.is_some(),
-            updated_since: found.selected.updated_since.clone(),
+            later: found.selected.later.clone(),
             retry: order.retry.as_ref().map(PathBuf::from),
         },
         found,
@@ -253,6 +253,7 @@ impl Task {
             }
             Ok(capture.finish_replayed(&replica, incident, &definitions, &target.client)?)
         });
+        let changes = changes.and_then(|changes| self.add_later_work(job, first, changes));
         let changes = changes.map_err(|error| match (error, definitions.tolerated.keys().next()) {
             (RestoreError::Interrupted, _) => DumpError::cancelled().into(),
             (error, Some(table)) if error.kind() == ErrorKind::Corrupt => {
@@ -262,10 +263,35 @@ impl Task {
         })?;
         Ok(Undo {
             changes,
+            next_batch: Places::new(),
             target: Live::Logical(Box::new(target)),
             notes: Vec::from_iter(has_drops.then(|| DROP_NOTE.to_owned())),
             _dir: dir,
         })
+    }
+
+    /// Adds what the rest of the stream shows about the changed rows. `first` is the incident's first transaction.
+    fn add_later_work(
+        &self,
+        job: &mut RestoreJob<'_>,
+        first: &Transaction,
+        mut changes: Changes,
+    ) -> Result<Changes> {
+        let incident = &self.found.incident;
+        // A drop is stored at the end of its window, after some of the later work.
+        let start = if incident.drops.is_empty() {
+            self.position(first.begin)
+        } else {
+            self.found.base.base.position
+        };
+        let mut later = LaterKeys::new(&changes, incident);
+        read_stream(job, &self.streams, start, |offset, item| {
+            later.push(offset, item).map(|()| false)
+        })?;
+        let mut spans = self.streams.spans().iter();
+        let has_gap = spans.any(|span| (span.stream, span.start) > (start.stream, first.begin));
+        later.finish(&mut changes, has_gap)?;
+        Ok(changes)
     }
 
     /// Fails unless every omitted table is skipped. The result does not name them, because the scratch server may lack them.

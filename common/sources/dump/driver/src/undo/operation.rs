@@ -18,6 +18,7 @@ use holdfast_dump::{
 use holdfast_job::undo::{Order, Report};
 use holdfast_restore::{RestoreError, undo::Phase};
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -90,7 +91,7 @@ impl Prepared {
             Phase::start("undo-verify"),
         );
         let Search {
-            found,
+            mut found,
             snapshot,
             is_undone,
             skip_tables,
@@ -100,6 +101,14 @@ impl Prepared {
             found.id_of(found.selected.edges.0.0),
             found.selected.incident.undone_at.is_some(),
         );
+        // A retry completes no transaction.
+        let last_batch = found.selected.last_batch.take().filter(|_| order.retry.is_none());
+        let last_batch = last_batch.unwrap_or_default();
+        let followers = last_batch
+            .followers
+            .iter()
+            .map(|(row, mark)| (*row, found.id_of(*mark)));
+        let followers = BTreeMap::from_iter(followers);
         let (incident, backup) = (found.selected.incident, found.backup);
         let database = incident
             .database
@@ -136,7 +145,7 @@ impl Prepared {
             changes_schema: incident.changes_schema,
             steps: incident.steps.len(),
             is_repeat,
-            updated_since: found.selected.updated_since,
+            later: found.selected.later,
             retry: order.retry.as_ref().map(PathBuf::from),
         };
         let is_recurring = incident.is_recurring;
@@ -166,11 +175,20 @@ impl Prepared {
             backup,
             recover_to,
             options,
+            last_batch: last_batch.rows,
             temporary_dir: setting.temporary_dir.clone(),
         };
         let undo = Undo::capture(request)
             .await
             .map_err(|error| advice.add_to(Fault::from(error)))?;
+        if let Some(id) = undo.next_batch.iter().find_map(|row| followers.get(row)) {
+            let message = format!(
+                "transaction {id} changed the row that follows the incident's batches, so it is probably the last \
+                 batch; if it is the application's, add --exclude {id}"
+            );
+            let fault = Fault::new(ErrorKind::Unsupported, message);
+            return Err(advice.about_decision(fault, order, &["--include".to_owned(), id.to_string()]));
+        }
         let choices = choices_of(order, found.markers);
         Ok(Self {
             order: order.clone(),

@@ -24,7 +24,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 
 /// The first OID that is not the same on every server.
-const FIRST_NORMAL_OID: u32 = 16384;
+pub(super) const FIRST_NORMAL_OID: u32 = 16384;
 const UNIDENTIFIED: &str =
     "the backup does not record the identities of its columns, and the schema has changed since";
 /// Prints the statements that give the sequences of another database the same values.

@@ -18,7 +18,7 @@ BEGIN
         GROUP BY indexrelid HAVING NOT every(is_key)
     LOOP
         EXECUTE format($sql$
-            INSERT INTO undo_changes (tab, identity, is_disputed, new) SELECT $1, '', false, r
+            INSERT INTO undo_changes (tab, identity, dispute, new) SELECT $1, '', 'f', r
             FROM (SELECT r, ARRAY[%4$s] AS key FROM (SELECT %1$s[:%2$s] FROM ONLY %3$s t OFFSET 0) t (r)) live
             WHERE (%5$s) IN (SELECT %5$s FROM (SELECT old FROM undo_changes WHERE tab = $1 AND new IS NULL) c (r))
                 AND NOT EXISTS (SELECT FROM (SELECT coalesce(new, old) FROM undo_changes WHERE tab = $1) c (r) WHERE ARRAY[%4$s] = live.key)

@@ -100,11 +100,14 @@ BEGIN
             tid, live, CASE WHEN live IS NULL THEN old ELSE wanted END, reset, reason, is_touched
         FROM (
             SELECT c.id, c.tab, c.old, c.new, f.tid, f.live, f.is_touched, v.*, CASE
-                WHEN is_disputed THEN 'another transaction changed the row during the incident'
+                WHEN dispute = 't' THEN 'another transaction changed the row during the incident'
                 WHEN copies > 1 THEN 'several rows have this key'
                 WHEN live IS NULL THEN CASE WHEN old IS NOT NULL AND new IS NOT NULL AND pg_temp.undo_is_replaced($5, old_place, new_place)
                     THEN 'the incident replaced the row, and the replacement was deleted since' END
                 WHEN new IS NULL THEN CASE WHEN differs THEN 'another row has this key' END
+                -- The target may be a copy that lacks the deletion. Only WAL provides the xmin that shows this.
+                WHEN dispute = 'd' AND (old IS NULL OR reset IS NOT NULL) AND (is_touched OR $6) THEN 'another row has this key'
+                WHEN dispute = '?' AND reset IS NOT NULL AND is_unlike THEN 'changed since, or deleted and inserted again: ' || edited
                 WHEN old IS NULL THEN 'changed since: ' || edited
                 WHEN p.id IS NOT NULL AND differs THEN 'changed since: ' || edited
                 ELSE 'changed since: ' || clashing END AS reason
@@ -115,7 +118,7 @@ BEGIN
                     array_agg(CASE WHEN is_changed AND NOT is_edited THEN o ELSE l END) AS wanted,
                     string_agg(name, ', ') FILTER (WHERE is_changed AND is_different AND is_edited AND role <> 'stamp') AS clashing,
                     string_agg(name, ', ') FILTER (WHERE is_edited) AS edited,
-                    bool_or(is_different) AS differs
+                    bool_or(is_different) AS differs, bool_or(is_edited AND role = 'plain') AS is_unlike
                 FROM (
                     SELECT *, role IN ('lost', 'fresh') OR role IN ('plain', 'stamp') AND o IS DISTINCT FROM n AS is_changed,
                         role IN ('plain', 'stamp', 'lost', 'fresh') AND l IS DISTINCT FROM o AS is_different,
@@ -130,6 +133,6 @@ BEGIN
     $sql$ USING t.tab, ARRAY(SELECT role FROM undo_columns WHERE tab = t.tab ORDER BY place),
         ARRAY(SELECT blank FROM undo_columns WHERE tab = t.tab ORDER BY place),
         ARRAY(SELECT quote_ident(name) COLLATE "C" FROM undo_columns WHERE tab = t.tab ORDER BY place),
-        (t.description->>'is_rewritten')::bool;
+        (t.description->>'is_rewritten')::bool, t.description->>'file' IS NULL;
     TRUNCATE undo_found;
 END $$;

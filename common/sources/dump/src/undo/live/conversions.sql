@@ -45,10 +45,18 @@ DECLARE
     is_rewritten bool := (SELECT coalesce(relfilenode <> (d->>'file')::oid, reltoastrelid <> (d->>'toast')::oid, relfilenode <> oid)
         FROM pg_class WHERE oid = t.rel);
     -- Without a sample, only the log shows a conversion, and it does not name the columns of an update.
-    is_any_suspect bool := (d->>'is_updated_since')::bool AND (SELECT count(*) < 10 FROM undo_samples WHERE tab = t.tab);
+    lacks_sample bool := (SELECT count(*) < 10 FROM undo_samples WHERE tab = t.tab);
+    is_any_suspect bool := lacks_sample AND (d->>'is_updated_since')::bool;
+    cause text := 'a later migration or update has rewritten %s, and may have converted the values';
     problem text;
     arguments text[];
 BEGIN
+    -- Even a complete log shows no conversion of fewer than two rows.
+    IF lacks_sample AND NOT is_any_suspect AND (d->>'has_gap')::bool AND EXISTS (SELECT FROM undo_changes WHERE tab = t.tab AND new IS NULL) THEN
+        EXECUTE format('SELECT EXISTS (SELECT FROM ONLY %s OFFSET 1)', t.rel) INTO is_any_suspect;
+        cause := CASE WHEN is_any_suspect THEN 'the backups lack some later changes of this table, which may have converted %s' ELSE cause END;
+    END IF;
+
     -- Within these groups of types, a change of type does not normally convert the values.
     SELECT string_agg(format('the type of the column %I has changed from %s to %s', name, c->>'type_name', type::regtype), '; ' ORDER BY place),
         array_agg(ARRAY['--convert', label || '.' || (c->>'name')] ORDER BY place)
@@ -84,8 +92,8 @@ BEGIN
         problem := 'some of ' || problem;
     END IF;
     IF problem IS NOT NULL THEN
-        PERFORM pg_temp.undo_refuse(label, format('a later migration or update has rewritten %s, and may have converted the values; '
-            'if they have kept their meaning and unit, the undo can use the earlier values; otherwise, first reverse the conversion', problem), ARRAY(SELECT unnest(arguments)));
+        PERFORM pg_temp.undo_refuse(label, format(cause, problem) || '; if the values have kept their meaning and unit, '
+            'the undo can use the earlier ones; otherwise, first reverse the conversion', ARRAY(SELECT unnest(arguments)));
     END IF;
 END $$;
 

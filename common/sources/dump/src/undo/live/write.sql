@@ -132,7 +132,7 @@ BEGIN
                     'JOIN (SELECT r.id AS undo_id, t.* FROM unnest($1) u (id) JOIN undo_written r USING (id),
                         LATERAL (SELECT %s FROM ONLY %s t WHERE t.ctid = r.tid OFFSET 0) t OFFSET 0) t ON undo_id = w.id WHERE EXISTS (
                         SELECT FROM (SELECT ARRAY[%s] AS key FROM undo_conflicts JOIN undo_changes c USING (id) JOIN undo_work USING (id)
-                            WHERE c.tab = %s AND (new IS NULL OR pg_temp.undo_is_replaced(%L, old_place, new_place)
+                            WHERE c.tab = %s AND (new IS NULL OR dispute = ''d'' OR pg_temp.undo_is_replaced(%L, old_place, new_place)
                                 OR ARRAY[%3$s] <> ARRAY[%6$s]) OFFSET 0) x WHERE %7$s)',
                     k.child_columns, t.rel, parent.old_key, parent.tab, parent.is_rewritten, parent.live_key, k.is_blocked
                 )), format('it refers to a row of %s that is a conflict (foreign key %I)', k.confrelid::regclass, k.conname));

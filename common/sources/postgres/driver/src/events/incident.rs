@@ -199,7 +199,7 @@ async fn find(
             threshold: None,
             deadline: None,
         });
-        let mut scan = |history, selection: Selection| {
+        let mut scan = |history: &TimelineHistory, selection: Selection| {
             wal.scan(
                 opener,
                 &snapshot,
@@ -223,13 +223,23 @@ async fn find(
             Err(_) if run.position == backup.manifest.start_lsn => return Ok(None),
             Err(unresolved) => return Ok(Some(Err(unresolved))),
         };
-        // After a failover, an undo is on a later timeline.
+        // After a failover, an undo and the later work are on a later timeline.
         let (incident, last_commit) = (&mut selected.incident, selected.edges.1.0.lsn);
         let mut timelines = wal.ends.keys().rev().map(|newer| wal.history(*newer));
         let newest = timelines.find(|newer| newer.holds(history.timeline_at(last_commit), last_commit));
         let newest = newest.filter(|newer| newer.timeline() > timeline);
+        let mut has_gap = run.failure.is_some();
         if let Some(newer) = &newest {
-            wal.scan(opener, &snapshot, &backup, newer, |_| {}, &mut findings)?;
+            let mut same = selection.clone();
+            same.end = Some(selected.edges.1.0);
+            let continued = scan(newer, same)?;
+            has_gap = continued.failure.is_some() || continued.incident.is_err();
+            for (name, work) in continued.incident.map(|found| found.later).unwrap_or_default() {
+                selected.later.entry(name).or_default().append(work);
+            }
+        }
+        for work in selected.later.values_mut() {
+            work.has_gap |= has_gap;
         }
         let followed = newest.map_or(timeline, |newer| newer.timeline());
         let known_until = wal.ends.get(&followed).map_or(0, |(_, at)| *at).max(run.time);

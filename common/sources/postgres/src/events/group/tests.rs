@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     Lsn, TimelineId,
-    events::{burst::Lookahead, steps::Steps, tracker::Tracker},
+    events::{burst::Lookahead, steps::Steps, tracker::Tracker, versions::RowChange},
 };
 
 /// Builds transactions from lines of the form `PAUSE_MS OPERATION TABLE [ROWS [FIRST [NEW]]]`. Every table has 5,000
@@ -297,11 +297,11 @@ fn a_step_ends_only_where_both_sides_wrote_the_same_row() {
             commits(&vec!["1 update a 1"; moves.len()]).into_iter().zip(moves)
         {
             commit.tables.values_mut().for_each(|table| table.files.push(7));
-            commit
-                .written
-                .entry(7)
-                .or_default()
-                .add(Some(&[((0, from), -1), ((0, to), 1)]));
+            commit.written.entry(7).or_default().add(Some(&[RowChange {
+                at: 0,
+                old: Some((0, from)),
+                new: Some((0, to)),
+            }]));
             if is_selected {
                 steps.add(&commit)
             } else {

@@ -244,7 +244,12 @@ fn check(servers: &Servers, case: &Case, transactions: &[(bool, &Value)]) -> Res
             &[]
         };
         let options = [&["--dry-run", "--skip-conflicts", "-o", "json"], column].concat();
-        let preview = servers.shop.undo(event, &options).ok().json();
+        let preview = servers.shop.undo(event, &options);
+        // A stall before a short last batch makes the preview ask for it.
+        if preview.code != 0 && preview.stderr.contains(&format!("--include {last}")) {
+            return check_stated(servers, case, &accident, &legitimate).map(|()| DIFFERENT);
+        }
+        let preview = preview.ok().json();
         let is_within = |id: &str, extent: &Value| {
             (position(text(&extent["first"]))..=position(text(&extent["last"]))).contains(&position(id))
         };
@@ -273,7 +278,17 @@ fn check(servers: &Servers, case: &Case, transactions: &[(bool, &Value)]) -> Res
         }
         DIFFERENT
     };
+    check_stated(servers, case, &accident, &legitimate).map(|()| result)
+}
 
+/// Undoes the range of the accident without the legitimate transactions, and compares the result with the twin.
+fn check_stated(
+    servers: &Servers,
+    case: &Case,
+    accident: &[&str],
+    legitimate: &[&str],
+) -> Result<(), String> {
+    let last = accident[accident.len() - 1];
     let operation = if case.updates() {
         "update"
     } else {
@@ -297,6 +312,5 @@ fn check(servers: &Servers, case: &Case, transactions: &[(bool, &Value)]) -> Res
         "after the undo",
         &twin,
         &servers.run(servers.live(), DATABASE, &case.named(STATE)),
-    )?;
-    Ok(result)
+    )
 }
