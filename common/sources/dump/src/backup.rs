@@ -13,8 +13,9 @@ pub use contested::Contested;
 
 use crate::{
     Client, Content, DumpError, Result, Settings,
+    blocks::Indexed,
     client::MONETARY_LOCALE,
-    manifest::{self, Database, Manifest},
+    manifest::{self, BlockOffsets, Database, Manifest},
     process::Process,
     provider::Provider,
     selection::{self, RELATIONS, Relation},
@@ -34,6 +35,8 @@ use std::{
 
 /// Maximum number of databases in one source. Each is one stream, and a snapshot holds at most 1024 streams.
 const DATABASES_MAX: usize = 1000;
+/// Maximum number of block offsets in a manifest, which they enlarge by about 30 bytes each.
+const OFFSETS_MAX: usize = 250_000;
 /// How long `pg_dump` waits for a table that another session has locked exclusively.
 const LOCK_WAIT_TIMEOUT: &str = "--lock-wait-timeout=600000";
 
@@ -369,6 +372,7 @@ impl Plan {
             time_zone: Some(omissions.time_zone),
             extensions: omissions.extensions,
             owners: omissions.owners,
+            block_offsets: BlockOffsets::new(),
         });
         Ok(selection.matched)
     }
@@ -420,9 +424,12 @@ impl Plan {
     pub fn run_into(mut self, store: &mut dyn Store) -> Result<Vec<String>> {
         self.refuse_fatal_problems()?;
         let mut warnings = Vec::new();
-        for database in &self.manifest.databases {
+        let mut offset_count = 0;
+        for index in 0..self.manifest.databases.len() {
+            let database = &self.manifest.databases[index];
             let name = &database.name;
-            let has_blocked_session = self.dump_database(database, store, &mut warnings);
+            let mut offsets = BlockOffsets::new();
+            let has_blocked_session = self.dump_database(database, store, &mut warnings, &mut offsets);
             if let Err(error) = &has_blocked_session
                 && let Some(table) = error.contested_table()
             {
@@ -432,6 +439,10 @@ impl Plan {
                 warnings.push(format!(
                     "a session had to wait for the dump of database {name:?}; see yield_to_locks"
                 ));
+            }
+            if offset_count + offsets.len() <= OFFSETS_MAX {
+                offset_count += offsets.len();
+                self.manifest.databases[index].block_offsets = offsets;
             }
         }
         // Roles are read last, so that they include the owners of objects created during the dump.
@@ -462,12 +473,14 @@ impl Plan {
         }
     }
 
-    /// Stores the archive of one database. Returns whether another session had to wait for it.
+    /// Stores the archive of one database, and sets the `offsets` of its blocks. Returns whether another session had to
+    /// wait for it.
     fn dump_database(
         &self,
         database: &Database,
         store: &mut dyn Store,
         warnings: &mut Vec<String>,
+        offsets: &mut BlockOffsets,
     ) -> Result<bool> {
         let client = self.dump_client(database);
         let contested = self.contested.tables(&database.name);
@@ -479,7 +492,7 @@ impl Plan {
             }
             let mut parallel = Parallel::new(&client, contested);
             match parallel.start(self, database) {
-                Ok(Some(contents)) => return parallel.run(contents, store, &database.path()),
+                Ok(Some(contents)) => return parallel.run(contents, store, &database.path(), offsets),
                 Ok(None) => {}
                 // `pg_dump` alone would yield again, or would read a truncated table as empty.
                 Err(error)
@@ -495,11 +508,17 @@ impl Plan {
                 )),
             }
         }
-        self.dump_serially(&client, database, store)
+        self.dump_serially(&client, database, store, offsets)
     }
 
     /// As [`Self::dump_database`], with `pg_dump` alone.
-    fn dump_serially(&self, client: &Client, database: &Database, store: &mut dyn Store) -> Result<bool> {
+    fn dump_serially(
+        &self,
+        client: &Client,
+        database: &Database,
+        store: &mut dyn Store,
+        offsets: &mut BlockOffsets,
+    ) -> Result<bool> {
         let snapshot = self.snapshot.as_deref();
         let process = self.pg_dump(client, database, snapshot)?;
         // The caller of a copy checks its tables.
@@ -519,10 +538,13 @@ impl Plan {
                     result => Some(result.unwrap_or_else(Some)),
                 };
             }
-            match &check {
-                Some(Some(error)) => Err(error.clone()),
-                _ => store.file(&database.path(), &mut output),
+            if let Some(Some(error)) = &check {
+                return Err(error.clone());
             }
+            let mut indexed = Indexed::new(output);
+            store.file(&database.path(), &mut indexed)?;
+            *offsets = indexed.into_offsets();
+            Ok(())
         });
         // The result of the check takes precedence over the error with which the stopped `pg_dump` exits.
         let change = match check {

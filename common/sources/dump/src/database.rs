@@ -5,11 +5,13 @@
 //! rows are loaded, an error no longer drops the database.
 
 mod contents;
+mod excerpt;
 mod load;
 mod recovered;
 mod rewrite;
 mod stream;
 
+pub use excerpt::{Extraction, Stored};
 pub use load::{Replica, Rows};
 pub use recovered::Recovered;
 pub use stream::check_stream;
@@ -354,13 +356,6 @@ impl Archive<'_> {
             .with_setting("session_replication_role", "replica");
         check_triggers(&client)?;
         self.load(&client, &["--single-transaction".into()])
-    }
-
-    /// On a scratch server, restores all definitions but only the rows of `tables`.
-    /// Returns notes on their definitions that could not be restored.
-    pub fn extract_tables(&self, name: &str, tables: &[&str]) -> Result<Vec<String>> {
-        self.create(name)?;
-        self.load_some_tables(&self.loading_client(name)?, tables)
     }
 
     /// Reads the whole archive and counts its rows. `pg_restore --list` would accept a truncated archive.

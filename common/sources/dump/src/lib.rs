@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod blocks;
 pub mod changes;
 mod client;
 pub mod connection;

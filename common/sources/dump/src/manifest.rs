@@ -4,6 +4,7 @@ use crate::{Content, DumpError, Result};
 use holdfast_core::ErrorKind;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The path of the manifest.
 pub const PATH: &str = "/postgres-dump/manifest.json";
@@ -14,6 +15,9 @@ pub const LEN_MAX: usize = 64 << 20;
 pub(crate) const FORMAT: u32 = 1;
 /// The characters of a database name that are percent-encoded in its file name.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
+
+/// For each block of an archive, the ID of its entry and its distance from the first block.
+pub type BlockOffsets = BTreeMap<u32, u64>;
 
 /// Describes the content of a dump snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -60,6 +64,9 @@ pub struct Database {
     /// The roles that own it or its objects. Older dumps do not record them.
     #[serde(default)]
     pub owners: Vec<String>,
+    /// The offsets of its archive's blocks. Older dumps, and those with very many tables, do not record them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub block_offsets: BlockOffsets,
 }
 
 impl Database {

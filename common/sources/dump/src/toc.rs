@@ -2,6 +2,9 @@
 //!
 //! An archive is a header, a table of contents, and one block for each entry that has data.
 
+#[cfg(test)]
+pub(crate) mod testing;
+
 use std::{
     io::{self, ErrorKind, Read},
     ops::Range,
@@ -9,6 +12,13 @@ use std::{
 
 /// An integer is a sign byte and four bytes of magnitude. A string is such a length, negative for null, and its bytes.
 pub(crate) const INTEGER_LEN: usize = 5;
+/// Maximum size of a table of contents.
+pub(crate) const CONTENTS_LEN_MAX: usize = 1 << 30;
+/// The kinds of block.
+pub(crate) const BLOCK_ROWS: u8 = 1;
+pub(crate) const BLOCK_LARGE_OBJECTS: u8 = 3;
+/// The flag before a known offset of a block.
+pub(crate) const OFFSET_IS_SET: u8 = 2;
 /// The minor version of the format that PostgreSQL 17 and later write.
 pub(crate) const VERSION_RELATION_KIND: u8 = 16;
 /// Those of PostgreSQL 13 to 15, and of 16.
@@ -65,7 +75,7 @@ pub(crate) struct Reader<R> {
     pub bytes: Vec<u8>,
     /// The minor version of the format, once the header has been read.
     pub version: u8,
-    input: R,
+    pub input: R,
     remaining: usize,
 }
 

@@ -3,6 +3,7 @@
 //! The number passed to `assert_reports` is the exit code: 1 is a failure, 2 is invalid input, 4 is problems found, 11
 //! is a conflict, and 12 is access denied.
 
+mod excerpts;
 mod hazards;
 mod managed;
 mod parallel;

@@ -9,6 +9,7 @@ mod directory;
 mod logical;
 mod replay;
 mod serve;
+mod stored;
 mod stream;
 mod table;
 mod target;

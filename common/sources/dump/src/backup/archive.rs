@@ -5,7 +5,7 @@
 
 use crate::{
     DumpError, Result,
-    toc::{INTEGER_LEN, Reader, VERSION_RELATION_KIND},
+    toc::{BLOCK_ROWS, INTEGER_LEN, OFFSET_IS_SET, Reader, VERSION_RELATION_KIND},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,9 +16,6 @@ use std::{
 const NULL_TEXT: [u8; INTEGER_LEN] = [1, 1, 0, 0, 0];
 const SECTION_DATA: u32 = 3;
 const SECTION_POST_DATA: u32 = 4;
-/// The flag before a known offset of a block.
-const OFFSET_IS_SET: u8 = 2;
-const BLOCK_OF_ROWS: u8 = 1;
 /// The line that follows the rows of a table. `COPY` doubles the backslashes of values, so no row equals it.
 const END_OF_ROWS: &[u8] = b"\\.\n";
 /// Maximum size of a table of contents, which is held in memory.
@@ -160,7 +157,7 @@ impl<R: BufRead> Block<R> {
     pub fn new(id: u32, rows: R) -> Self {
         Self {
             rows,
-            batch: Cursor::new([&[BLOCK_OF_ROWS][..], &integer(id)].concat()),
+            batch: Cursor::new([&[BLOCK_ROWS][..], &integer(id)].concat()),
             is_within_row: false,
             is_complete: false,
         }

@@ -18,7 +18,8 @@ use super::{
 };
 use crate::{
     Client, DumpError, Result,
-    manifest::Database,
+    blocks::Indexed,
+    manifest::{BlockOffsets, Database},
     sql::{literal, quoted},
     watch::{Conflict, Watch},
 };
@@ -200,11 +201,22 @@ impl Parallel {
         }
     }
 
-    /// Stores the archive. Returns whether another session had to wait for the dump.
-    pub fn run(mut self, contents: Contents, store: &mut dyn Store, path: &str) -> Result<bool> {
+    /// Stores the archive, and sets the `offsets` of its blocks. Returns whether another session had to wait for the dump.
+    pub fn run(
+        mut self,
+        contents: Contents,
+        store: &mut dyn Store,
+        path: &str,
+        offsets: &mut BlockOffsets,
+    ) -> Result<bool> {
         let mut contents = Some(contents);
         let stored = store.joined(path, &mut |store_part| {
-            let sizes = self.store_blocks(store_part)?;
+            let sizes = self.store_blocks(store_part, offsets)?;
+            let mut offset = 0;
+            for (table, preceding) in self.tables.iter().zip(&sizes) {
+                offset += preceding;
+                offsets.insert(table.id, offset);
+            }
             let start = contents.take().ok_or_else(ended)?.finish(&sizes);
             let store_start = || store_part(CONTENTS_PART, "contents", &mut &start[..]);
             thread::scope(|scope| scope.spawn(store_start).join()).map_err(|_| ended())??;
@@ -215,8 +227,8 @@ impl Parallel {
     }
 
     /// Stores all parts except the table of contents, and returns their sizes in order. Each connection is closed when
-    /// it is done, which releases its locks.
-    fn store_blocks(&mut self, store_part: &StorePart<'_>) -> Result<Vec<u64>> {
+    /// it is done, which releases its locks. Sets the `offsets` of the blocks of `pg_dump`.
+    fn store_blocks(&mut self, store_part: &StorePart<'_>, offsets: &mut BlockOffsets) -> Result<Vec<u64>> {
         let mut pg_dump = self.pg_dump.take().ok_or_else(ended)?;
         let workers = std::mem::take(&mut self.workers);
         let (watch, tables, encoding) = (&*self.watch, &self.tables, &literal(&self.encoding));
@@ -226,10 +238,12 @@ impl Parallel {
             Ok((number, size))
         };
         let results: Vec<_> = thread::scope(|scope| {
-            let mut threads =
-                vec![scope.spawn(move || {
-                    store(PG_DUMP_PART, "pg_dump", &mut pg_dump.output).map(|size| vec![size])
-                })];
+            let mut threads = vec![scope.spawn(move || {
+                let mut indexed = Indexed::after_contents(&mut pg_dump.output);
+                let size = store(PG_DUMP_PART, "pg_dump", &mut indexed);
+                *offsets = indexed.into_offsets();
+                size.map(|size| vec![size])
+            })];
             for (index, mut worker) in workers.into_iter().enumerate() {
                 threads.push(scope.spawn(move || {
                     let mut sizes = Vec::new();

@@ -43,6 +43,14 @@ const OPTIONAL_ENTRIES: [&str; 7] = [
 /// The kind of entry that refreshes a materialized view.
 const REFRESH_ENTRY: &str = "MATERIALIZED VIEW DATA";
 
+/// The outcome of [`Archive::load_some_tables`].
+pub(super) struct LoadedTables {
+    /// Notes on the tables' definitions that failed.
+    pub notes: Vec<String>,
+    /// Whether a statement failed that could succeed with the definitions of other objects.
+    pub may_lack_definitions: bool,
+}
+
 impl Archive<'_> {
     /// Loads the definitions and rows of all tables. Returns the peripheral statements that failed.
     pub(super) fn load_tables(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
@@ -195,9 +203,14 @@ impl Archive<'_> {
         Ok(failures)
     }
 
-    /// Loads all definitions, but only the rows of `tables`. Returns notes on their definitions that failed.
-    /// Other objects may fail, for example because this host lacks their extension.
-    pub(super) fn load_some_tables(&self, client: &Client, tables: &[&str]) -> Result<Vec<String>> {
+    /// Loads all definitions. `load_rows` receives the schema and name of `tables`, their partitions and their
+    /// sequences. Other objects may fail, for example because this host lacks their extension.
+    pub(super) fn load_some_tables(
+        &self,
+        client: &Client,
+        tables: &[&str],
+        load_rows: impl FnOnce(&[(&String, &String)]) -> Result<()>,
+    ) -> Result<LoadedTables> {
         let entries = self.entries(&[])?;
         let needed = entries
             .iter()
@@ -230,21 +243,15 @@ impl Archive<'_> {
         }
         // The referenced tables remain empty, so foreign keys are created first and are not checked.
         failures.extend(self.load_tolerating_errors(client, &[], &keys)?);
-        let mut arguments = vec!["--data-only".to_owned()];
-        for (schema, name) in &relations {
-            arguments.extend([format!("--schema={schema}"), format!("--table={name}")]);
-        }
-        self.load(
-            &client.with_setting("session_replication_role", "replica"),
-            &arguments,
-        )
-        .map_err(|error| {
-            error.advise("if the table needs rows of other tables, add `--where true` to load them too")
-        })?;
+        load_rows(&relations)?;
         failures.extend(self.load_tolerating_errors(client, &[POST_DATA], &other)?);
+        let is_unexplained = !failures.is_empty() && !failures.iter().any(Failure::is_extension);
         failures.retain(concerns_table);
         let notes = failure::notes(&failures).into_iter();
-        Ok(notes.map(|note| format!("the scratch server {note}")).collect())
+        Ok(LoadedTables {
+            notes: notes.map(|note| format!("the scratch server {note}")).collect(),
+            may_lack_definitions: is_unexplained || !failures.is_empty(),
+        })
     }
 
     /// The archive's table of contents.

@@ -6,7 +6,7 @@ use crate::{
     Client, DumpError, Result,
     changes::apply::ForeignKey,
     client::MONETARY_LOCALE,
-    toc::{INTEGER_LEN, Reader},
+    toc::{BLOCK_LARGE_OBJECTS, BLOCK_ROWS, CONTENTS_LEN_MAX, INTEGER_LEN, Reader},
 };
 use std::{
     collections::{BTreeSet, HashMap},
@@ -17,14 +17,10 @@ use std::{
 };
 
 const SECTION_DATA: u32 = 3;
-const BLOCK_ROWS: u8 = 1;
-const BLOCK_LARGE_OBJECTS: u8 = 3;
 /// The states of an entry whose block is found by scanning, and of one without a block.
 const OFFSET_UNKNOWN: u8 = 1;
 const NO_DATA: u8 = 3;
-/// Maximum size of a table of contents.
-const CONTENTS_LEN_MAX: usize = 1 << 30;
-const BUFFER_LEN: usize = 256 << 10;
+pub(super) const BUFFER_LEN: usize = 256 << 10;
 /// The kinds of entry that are replaced, each with the kind that defines its object.
 const REPLACED: [(&[u8], &[u8]); 2] = [(b"TABLE DATA", b"TABLE"), (b"SEQUENCE SET", b"SEQUENCE")];
 
@@ -34,25 +30,44 @@ pub(super) struct Original {
     blocks: BufReader<File>,
 }
 
-struct Contents {
+/// The header and table of contents of an archive.
+pub(super) struct Contents {
     header: Vec<u8>,
-    entries: Vec<Entry>,
+    pub entries: Vec<Entry>,
 }
 
-struct Entry {
-    id: i32,
+pub(super) struct Entry {
+    pub id: i32,
     /// The encoded fields between the ID and the owner.
     description: Vec<u8>,
     /// The position of the encoded statement in `description`.
     create: Range<usize>,
     /// The kind, the schema and the name.
-    object: [Vec<u8>; 3],
-    section: u32,
+    pub object: [Vec<u8>; 3],
+    pub section: u32,
     /// The encoded owner, and an obsolete field.
     owner: Vec<u8>,
     /// The encoded IDs of the entries that this one needs.
     dependencies: Vec<u8>,
-    has_block: bool,
+    /// Those IDs, as they were read.
+    pub needs: Vec<i32>,
+    pub has_block: bool,
+}
+
+impl Entry {
+    pub fn is_any(&self, kinds: &[&str]) -> bool {
+        kinds.iter().any(|kind| self.object[0] == kind.as_bytes())
+    }
+
+    /// The schema and the name, separated by a zero byte.
+    pub fn key(&self) -> Vec<u8> {
+        self.object[1..].join(&0)
+    }
+
+    /// The statement that creates the object.
+    pub fn statement(&self) -> &[u8] {
+        &self.description[self.create.clone()][INTEGER_LEN..]
+    }
 }
 
 impl Original {
@@ -62,14 +77,14 @@ impl Original {
         Ok(Self { contents, blocks })
     }
 
-    /// The ID of each entry with the rows of a table, and that table's schema and name, separated by a zero byte.
+    /// The ID of each entry with the rows of a table, and its [`Entry::key`].
     pub fn table_data(&self) -> impl Iterator<Item = (i32, Vec<u8>)> {
         let data = self
             .contents
             .entries
             .iter()
             .filter(|entry| entry.object[0] == REPLACED[0].0);
-        data.map(|entry| (entry.id, entry.object[1..].join(&0)))
+        data.map(|entry| (entry.id, entry.key()))
     }
 
     /// Makes foreign keys `NOT VALID`, so that the existing rows are not checked. A partitioned table cannot have such
@@ -81,7 +96,7 @@ impl Original {
             let Some(key) = key.filter(|_| kind == b"FK CONSTRAINT") else {
                 continue;
             };
-            let statement = entry.description[entry.create.clone()][INTEGER_LEN..].trim_ascii_end();
+            let statement = entry.statement().trim_ascii_end();
             let statement = match statement.strip_suffix(b";") {
                 Some(start) if !key.is_partitioned => [start, b" NOT VALID;\n"].concat(),
                 _ => Vec::new(),
@@ -107,7 +122,8 @@ impl Original {
             |_, stdout| {
                 let mut input = BufReader::with_capacity(BUFFER_LEN, stdout);
                 let (new_ids, retained) = self.contents.merge(Contents::read(&mut input)?)?;
-                self.contents.write(&mut output)?;
+                let entries = Vec::from_iter(&self.contents.entries);
+                self.contents.write(&entries, &mut output)?;
                 copy_blocks(&mut input, &mut output, |id| new_ids.get(&id).copied())?;
                 Ok(retained)
             },
@@ -120,7 +136,8 @@ impl Original {
 }
 
 impl Contents {
-    fn read(input: &mut impl Read) -> Result<Self> {
+    /// Reads up to the first block. The error for an unknown format is `Unsupported`.
+    pub fn read(input: &mut impl Read) -> Result<Self> {
         let mut reader = Reader::new(input, CONTENTS_LEN_MAX);
         let start = reader.header().map_err(read_error)?;
         if start.is_compressed {
@@ -139,6 +156,7 @@ impl Contents {
                 section: entry.section,
                 owner: reader.bytes[entry.owner.start..entry.encoded_needs.start].to_vec(),
                 dependencies: reader.bytes[entry.encoded_needs].to_vec(),
+                needs: entry.needs.iter().map(|id| id.cast_signed()).collect(),
                 has_block: entry.offset_state != NO_DATA,
             });
         }
@@ -188,10 +206,11 @@ impl Contents {
         Ok((new_ids, retained))
     }
 
-    fn write(&self, output: &mut impl Write) -> io::Result<()> {
+    /// Writes the start of an archive that has `entries`.
+    pub fn write(&self, entries: &[&Entry], output: &mut dyn Write) -> io::Result<()> {
         output.write_all(&self.header)?;
-        output.write_all(&integer(self.entries.len() as i32))?;
-        for entry in &self.entries {
+        output.write_all(&integer(entries.len() as i32))?;
+        for entry in entries {
             let state = if entry.has_block { OFFSET_UNKNOWN } else { NO_DATA };
             let (id, offset) = (integer(entry.id), [state, 0, 0, 0, 0, 0, 0, 0, 0]);
             for part in [
@@ -214,28 +233,40 @@ fn copy_blocks(
     output: &mut dyn Write,
     new_id: impl Fn(i32) -> Option<i32>,
 ) -> Result<()> {
-    while let Some(&kind) = input.fill_buf()?.first() {
-        input.consume(1);
-        let (id, mut discarded) = (new_id(read_integer(input)?), io::sink());
-        let output: &mut dyn Write = if id.is_some() {
-            &mut *output
-        } else {
-            &mut discarded
-        };
-        output.write_all(&[kind])?;
-        output.write_all(&integer(id.unwrap_or_default()))?;
-        match kind {
-            BLOCK_ROWS => copy_chunks(input, output)?,
-            // Each object starts with its OID, and 0 follows the last.
-            BLOCK_LARGE_OBJECTS => {
-                while copy_integer(input, output)? != 0 {
-                    copy_chunks(input, output)?;
-                }
-            }
-            _ => return Err(unknown_format()),
-        }
+    while !input.fill_buf()?.is_empty() {
+        copy_block(input, output, &new_id)?;
     }
     Ok(())
+}
+
+/// Reads one block, and copies it if `new_id` returns an ID. Returns whether it was copied.
+pub(super) fn copy_block(
+    input: &mut impl BufRead,
+    output: &mut dyn Write,
+    new_id: impl Fn(i32) -> Option<i32>,
+) -> Result<bool> {
+    let kind = *input.fill_buf()?.first().ok_or_else(unknown_format)?;
+    input.consume(1);
+    let id = new_id(read_integer(input)?);
+    let mut discarded = io::sink();
+    let output: &mut dyn Write = if id.is_some() {
+        &mut *output
+    } else {
+        &mut discarded
+    };
+    output.write_all(&[kind])?;
+    output.write_all(&integer(id.unwrap_or_default()))?;
+    match kind {
+        BLOCK_ROWS => copy_chunks(input, output)?,
+        // Each object starts with its OID, and 0 follows the last.
+        BLOCK_LARGE_OBJECTS => {
+            while copy_integer(input, output)? != 0 {
+                copy_chunks(input, output)?;
+            }
+        }
+        _ => return Err(unknown_format()),
+    }
+    Ok(id.is_some())
 }
 
 /// Copies chunks with a length each, up to an empty one.
@@ -293,6 +324,6 @@ fn read_error(error: io::Error) -> DumpError {
 
 fn unknown_format() -> DumpError {
     DumpError::unsupported(
-        "an archive of pg_dump is incomplete, or has a format that this version cannot replay",
+        "an archive of pg_dump is incomplete, or has a format that this version cannot read",
     )
 }

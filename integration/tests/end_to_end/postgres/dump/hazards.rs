@@ -192,7 +192,7 @@ fn check_restored_privileges(cluster: &Cluster, server: &Server) {
 }
 
 /// Dumps the database `a` of a new server, after `setup` has run in it.
-fn dumped(settings: &str, setup: &str) -> (Cluster, Server, tempfile::TempDir) {
+pub(super) fn dumped(settings: &str, setup: &str) -> (Cluster, Server, tempfile::TempDir) {
     let mut cluster = Cluster::start();
     let base = Server::base();
     let mut server = Server::init_small(base.path(), "main");

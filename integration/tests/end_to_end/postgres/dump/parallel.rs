@@ -145,6 +145,12 @@ fn round_trip(major: u32, encoding: &str) {
     restore_copy(cluster, server);
     assert!(dump_of(server, major, "copy") == expected);
 
+    // A table restore finds the blocks of a worker and of `pg_dump`.
+    server.query_in("copy", "TRUNCATE parent, small");
+    let into = format!("{} dbname=copy", server.connection());
+    let _ = restore(cluster, &into, "--table parent --table small").ok();
+    assert!(dump_of(server, major, "copy") == expected);
+
     // The file is an ordinary archive, which `pg_restore` also reads without seeking.
     let dir = base.path().join("restored");
     let _ = cluster

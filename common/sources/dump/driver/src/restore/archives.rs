@@ -3,30 +3,29 @@
 use super::{
     DumpRestorer, Options,
     replay::{ARCHIVE_NAME, Replay},
+    stored::{StoredArchive, check_space},
 };
-use holdfast_core::ErrorKind;
 use holdfast_driver_postgres::restore::ScratchServer;
 use holdfast_dump::{
-    Client, DumpError,
-    database::{Archive, Recovered},
+    Client, DumpError, blocks,
+    database::{Archive, Extraction, Recovered},
     manifest::{self, Database, Manifest},
     roles,
 };
 use holdfast_restore::{
     Result,
     error::io_error,
-    files::disk_space_of,
     replay::StreamReplay,
     restorer::{Report, RestoreJob},
 };
 use std::{
     fs::{self, File},
-    os::{
-        fd::AsFd as _,
-        unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
-    },
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
+
+/// The name of the archive with some tables' definitions in a job's directory.
+const EXCERPT_NAME: &str = "excerpt.dump";
 
 pub(crate) struct Dump {
     pub manifest: Manifest,
@@ -65,6 +64,10 @@ impl Dump {
         }
         if let Some(replay) = &dump.replay {
             dump.adopt(replay.description.clone());
+            // A replay writes a new archive.
+            for database in &mut dump.manifest.databases {
+                database.block_offsets.clear();
+            }
             ScratchServer::check_programs(dump.manifest.major)?;
         }
         Ok(dump)
@@ -139,63 +142,94 @@ impl Dump {
         options: &Options,
         work: impl FnOnce(&Archive<'_>) -> holdfast_dump::Result<T>,
     ) -> Result<T> {
-        let path = match (&self.recovered, &self.replay) {
-            (Some(recovered), _) => {
-                let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
-                let path = dir.join(ARCHIVE_NAME);
-                let written = recovered.write_archive(source, &path);
-                written.map_err(|error| {
-                    error.context(format!("cannot dump the database to {}", dir.display()))
-                })?;
-                path
-            }
-            (None, Some(replay)) => {
-                let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
-                let path = dir.join(ARCHIVE_NAME);
-                replay.write_archive(job, source, &mut create_private(&path)?)?;
-                path
-            }
-            (None, None) => download(job, &source.path())?,
-        };
-        let archive = Archive {
+        let dir = resolve_dir(job)?;
+        let path = dir.join(ARCHIVE_NAME);
+        match (&self.recovered, &self.replay) {
+            (Some(recovered), _) => recovered
+                .write_archive(source, &path)
+                .map_err(|error| error.context(format!("cannot dump the database to {}", dir.display())))?,
+            (None, Some(replay)) => replay.write_archive(job, source, &mut create_private(&path)?)?,
+            (None, None) => download(job, source, &path)?,
+        }
+        let archive = self.archive(client, &path, source, options)?;
+        let result = work(&archive).map_err(|error| in_database(error, source))?;
+        fs::remove_file(&path).map_err(io_error("remove", &path))?;
+        Ok(result)
+    }
+
+    /// Loads tables of `source` into the scratch server of `client`. Returns notes on their definitions that failed.
+    pub fn extract_tables(
+        &self,
+        job: &mut RestoreJob<'_>,
+        client: &Client,
+        source: &Database,
+        options: &Options,
+        request: &Extraction<'_>,
+    ) -> Result<Vec<String>> {
+        let path = resolve_dir(job)?.join(EXCERPT_NAME);
+        let excerpt = self.archive(client, &path, source, options)?;
+        let restore_all =
+            |archive: &Archive<'_>| archive.restore(request.database, false).map(|_| Vec::new());
+        if self.replay.is_some() {
+            return self.with_archive(job, client, source, options, |archive| {
+                let notes = excerpt.extract_tables(request, &mut File::open(archive.path)?)?;
+                notes.map_or_else(|| restore_all(archive), Ok)
+            });
+        }
+        let mut stored = StoredArchive::open(job, &source.path())?;
+        let notes = excerpt.extract_tables(request, &mut stored);
+        if let Some(error) = stored.into_failure() {
+            return Err(error.at(source.path().as_bytes()));
+        }
+        match notes.map_err(|error| in_database(error, source))? {
+            Some(notes) => Ok(notes),
+            None => self.with_archive(job, client, source, options, restore_all),
+        }
+    }
+
+    fn archive<'a>(
+        &self,
+        client: &'a Client,
+        path: &'a Path,
+        source: &'a Database,
+        options: &'a Options,
+    ) -> Result<Archive<'a>> {
+        Ok(Archive {
             client,
-            path: &path,
+            path,
             source,
             jobs: options.jobs(),
             no_owner: options.no_owner,
             no_tablespaces: !self.has_tablespaces(client)?,
             search_path: options.search_path.as_deref(),
-        };
-        let result = work(&archive).map_err(|error| error.context(format!("database {:?}", source.name)))?;
-        fs::remove_file(&path).map_err(io_error("remove", &path))?;
-        Ok(result)
+        })
     }
 }
 
-fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
+fn in_database(error: DumpError, source: &Database) -> DumpError {
+    error.context(format!("database {:?}", source.name))
+}
+
+/// The job's directory may be a path below /proc/self, which other programs cannot use.
+fn resolve_dir(job: &RestoreJob<'_>) -> Result<PathBuf> {
+    job.dir.canonicalize().map_err(io_error("resolve", &job.dir))
+}
+
+fn download(job: &mut RestoreJob<'_>, source: &Database, path: &Path) -> Result<()> {
+    let stored = source.path();
     let len = job
         .snapshot
-        .lookup_blocking(job.opener, source.as_bytes())?
+        .lookup_blocking(job.opener, stored.as_bytes())?
         .entry
         .size();
     job.options.progress.add_totals(1, len);
-    // The job's directory may be a path below /proc/self, which other programs cannot use.
-    let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
-    let mut space = disk_space_of(
-        File::open(&dir).map_err(io_error("open", &dir))?.as_fd(),
-        dir.as_os_str().as_bytes(),
-    );
-    space.written = len;
-    if space.is_exact && !space.is_enough() && !job.options.no_space_check {
-        let message = format!(
-            "{space}; free some space, change TMPDIR or scratch in agent.toml, or use --no-space-check"
-        );
-        return Err(DumpError::new(ErrorKind::NoSpace, message).into());
-    }
-    let path = dir.join(ARCHIVE_NAME);
-    let mut file = create_private(&path)?;
-    job.copy_file(source.as_bytes(), &mut file, DumpError::cancelled)?;
-    Ok(path)
+    check_space(job, len)?;
+    job.copy_file(
+        stored.as_bytes(),
+        &mut create_private(path)?,
+        DumpError::cancelled,
+    )?;
+    blocks::write_offsets(path, &source.block_offsets).map_err(io_error("write", path))
 }
 
 fn create_private(path: &Path) -> Result<File> {

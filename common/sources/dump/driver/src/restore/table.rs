@@ -7,6 +7,7 @@ use holdfast_driver_postgres::restore::{Backup, RecoverTo};
 use holdfast_dump::{
     Client, Content, DumpError,
     connection::DEFAULT_ROLE_AND_DATABASE,
+    database::Extraction,
     table::{self, Table},
 };
 use holdfast_job::event::split_database;
@@ -107,13 +108,12 @@ pub(super) fn from_dump(
     // This is safe because the scratch server has nothing to protect.
     let mut options = restorer.options.clone();
     options.search_path.get_or_insert_with(|| "public".into());
-    let notes = dump.with_archive(job, &client, database, &options, |archive| {
-        match restorer.condition {
-            // The condition may refer to other tables, so load the whole database.
-            Some(_) => archive.restore(SCRATCH_DATABASE, false).map(|_| Vec::new()),
-            None => archive.extract_tables(SCRATCH_DATABASE, &names),
-        }
-    })?;
+    let extraction = Extraction {
+        database: SCRATCH_DATABASE,
+        tables: &names,
+        condition: restorer.condition.as_deref(),
+    };
+    let notes = dump.extract_tables(job, &client, database, &options, &extraction)?;
     let source = client.in_database(SCRATCH_DATABASE);
     for name in &names {
         if let Some(omitted) = Table::require(&source, name)?
