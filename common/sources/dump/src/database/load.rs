@@ -3,6 +3,7 @@
 //! A failed statement is *peripheral* if the database is usable without it. Such failures become notes instead of
 //! errors. An *entry* is one item in the archive's table of contents.
 
+mod analyze;
 mod owners;
 mod replay;
 
@@ -17,8 +18,7 @@ use crate::{
     client::QUERY_TIMEOUT,
     error::failure::{self, Failure},
     process::Process,
-    roles,
-    sql::{self, literal},
+    roles, sql,
     table::Table,
 };
 use std::{fs::File, io::Read as _, os::unix::fs::FileExt as _};
@@ -106,11 +106,7 @@ impl Archive<'_> {
             Ok(())
         })?;
         failures.extend(self.refresh_views(client, &refreshes)?);
-        // `ANALYZE` evaluates index expressions, so it needs the search path.
-        let path = literal(self.search_path.unwrap_or_default());
-        if let Err(error) = client.execute(&format!(
-            "SELECT set_config('search_path', {path}, false); ANALYZE;"
-        )) {
+        if let Err(error) = self.analyze(client) {
             failures.push(Failure::new("ANALYZE".into(), error.unless_cancelled()?));
         }
         require_peripheral(client, failures)
@@ -149,7 +145,8 @@ impl Archive<'_> {
 
     /// A client that loads rows into `database`. Their checks may depend on the source's time zone.
     pub(super) fn loading_client(&self, database: &str) -> Result<Client> {
-        let client = self.writable_client(database);
+        // The commit that publishes the database also makes the earlier ones durable.
+        let client = (self.writable_client(database)).with_setting("synchronous_commit", "off");
         self.in_source_zone(&client)
             .or_else(|error| error.unless_cancelled().map(|_| client))
     }
