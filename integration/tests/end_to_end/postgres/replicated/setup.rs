@@ -269,7 +269,9 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
     hosts.follow_advice(&status[status.find("holdfastctl agent set-test").expect(&status)..]);
     hosts.start_agent("db2");
     hosts.await_node("db2", "role", "copy");
-    let _ = hosts.ctl("status --check").ok();
+    wait::until("the declared test to cause no finding", || {
+        (hosts.ctl("status --check").code == 0).then_some(())
+    });
     assert_eq!(hosts.back_up(SOURCE), "db1");
     let _ = hosts
         .ctl(&format!("backup run {SOURCE} --agent db2"))
