@@ -103,14 +103,6 @@ impl OverlayFs {
         self.last_handle.fetch_add(1, Relaxed) + 1
     }
 
-    fn open_flags(&self, ino: u64) -> FopenFlags {
-        if self.writes == Writes::Cached && self.overlay.is_uncached(ino) {
-            FopenFlags::FOPEN_DIRECT_IO
-        } else {
-            FopenFlags::FOPEN_KEEP_CACHE
-        }
-    }
-
     fn create_entry(
         &self,
         owner: Owner,
@@ -296,7 +288,7 @@ impl Filesystem for OverlayFs {
                 &attributes,
                 Generation(0),
                 FileHandle(0),
-                self.open_flags(attributes.ino.0),
+                FopenFlags::FOPEN_KEEP_CACHE,
             ),
             Err(error) => reply.error(errno(&error)),
         }
@@ -340,7 +332,7 @@ impl Filesystem for OverlayFs {
             return reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO);
         }
         match self.overlay.open(ino) {
-            Ok(()) => reply.opened(FileHandle(0), self.open_flags(ino)),
+            Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(errno(&error)),
         }
     }

@@ -50,8 +50,6 @@ pub struct Extras {
     pub status_name: &'static [u8],
     pub status: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
     pub arrival: ArrivalOf,
-    /// The name of the directories whose files bypass the kernel's cache, so that a full disk fails only their writer.
-    pub uncached_dir: &'static [u8],
 }
 
 /// One mounted directory.
@@ -254,16 +252,6 @@ impl Overlay {
         let node = nodes.get(ino).ok_or(Errno::NOENT)?;
         node.open.get_or_insert((Arc::new(file), 0)).1 += 1;
         Ok(())
-    }
-
-    /// Whether a file is below a directory with the name `Extras::uncached_dir`.
-    pub(super) fn is_uncached(&self, ino: u64) -> bool {
-        match (&self.extras, self.path(ino)) {
-            (Some(extras), Ok(path)) => path
-                .split(|byte| *byte == b'/')
-                .any(|name| name == extras.uncached_dir),
-            _ => false,
-        }
     }
 
     pub(super) fn close(&self, ino: u64) {

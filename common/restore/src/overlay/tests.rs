@@ -1,6 +1,6 @@
 //! Tests of a mounted overlay whose writes the kernel caches. They need root.
 
-use super::{Arrival, DeferredFile, Extras, Overlay, PageMap, Pages, Writes, page_map};
+use super::{DeferredFile, Overlay, PageMap, Pages, Writes, page_map};
 use crate::{
     fuse::Mount,
     read::ranges::{ContentCache, RangeReader, StoredFile},
@@ -63,15 +63,7 @@ impl Fixture {
         let pages = Arc::new(Pages::new(reader, maps, false));
         let root = File::open(&path).unwrap();
         let table = DeferredFile::load(&pages, root.as_fd(), TABLE.into(), Arc::clone(&stored), 0).unwrap();
-        let extras = Extras {
-            hidden: (b"hidden", File::open(disk.0.path()).unwrap().into()),
-            alias: (b"shown", b"stored"),
-            status_name: b"status",
-            status: Box::new(|| b"running".to_vec()),
-            arrival: Box::new(|_: &[u8]| Arrival::NotExpected),
-            uncached_dir: b"temporary",
-        };
-        let overlay = Overlay::new(root.into(), vec![Arc::new(table)], &pages, Some(extras));
+        let overlay = Overlay::new(root.into(), vec![Arc::new(table)], &pages, None);
         Self {
             _mount: overlay.mount(&path, true, Writes::Cached).unwrap(),
             _disk: disk,
@@ -186,21 +178,6 @@ async fn nothing_is_opened_read_or_synced_after_a_lost_write() {
         assert!(File::open(&path).is_err());
         assert!(table.read_exact_at(&mut [0; PAGE], 0).is_err());
         assert!(table.sync_all().is_err());
-        assert_eq!(fs::read(fixture.path.join("status")).unwrap(), b"running");
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_temporary_file_that_fills_the_disk_fails_only_its_writer() {
-    with_overlay(|fixture| {
-        fs::create_dir(fixture.path.join("temporary")).unwrap();
-        let path = fixture.path.join("temporary/sort");
-        let error = fs::write(&path, vec![1; EXCESSIVE_LEN]).unwrap_err();
-        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
-        fs::write(&path, "rows").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"rows");
-        assert!(fs::read(fixture.path.join(TABLE)).unwrap() == original());
     })
     .await;
 }

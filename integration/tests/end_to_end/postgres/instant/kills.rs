@@ -1,4 +1,4 @@
-//! No acknowledged commit of an instant restore is lost to a killed process, a power cut or a full disk.
+//! No acknowledged commit of an instant restore is lost to a killed process or a power cut.
 
 use super::{Fixture, IS_BALANCED, Restored, is_mounted, kill, pgbench};
 use holdfast_integration::{
@@ -50,17 +50,6 @@ impl Disk {
                 .args([&self.image, &copy]),
         );
         rustix::fs::rename(&copy, &self.image).unwrap();
-    }
-
-    /// Allocates the free space to a file, which is deleted on drop.
-    fn fill(&self) -> fs::File {
-        const STEP: u64 = 1 << 20;
-        let file = tempfile::tempfile_in(&self.point).unwrap();
-        let mut len = 0;
-        while rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), len, STEP).is_ok() {
-            len += STEP;
-        }
-        file
     }
 
     fn mount(&self) {
@@ -229,34 +218,4 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             members.start(&fixture.archiving.cluster, leader);
         }
     }
-}
-
-#[test]
-fn a_full_disk_interrupts_the_restore_and_loses_no_commit() {
-    let fixture = Fixture::start(false);
-    let archiving = &fixture.archiving;
-    let _ = archiving.cluster.backup(SOURCE).ok();
-    let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
-    let restored = fixture.restore(&disk.point.join("pg"), &["restore", SOURCE, "--immediate"]);
-    let server = &restored.server;
-    pgbench(server, &["--no-vacuum", "--transactions=20"]);
-    server.execute("CREATE TABLE large (i int)");
-
-    let filler = disk.fill();
-    let mut insert = server.client("psql");
-    insert.args(["--command", "INSERT INTO large SELECT generate_series(1, 100000)"]);
-    insert.args(["--command", "CHECKPOINT"]);
-    let is_committed = Output::of(insert).text().contains("INSERT 0 100000");
-    wait::until("the interruption", || {
-        (restored.status()["phase"] == "interrupted").then_some(())
-    });
-    drop(filler);
-
-    let _ = restored.instant("resume", &[]).ok();
-    let rows = server.number("SELECT count(*) FROM large");
-    assert!(rows == 100_000 || (rows == 0 && !is_committed), "{rows}");
-    assert_eq!(server.number("SELECT count(*) FROM pgbench_history"), 20);
-    fixture.set_paused(false);
-    let _ = restored.instant("finish", &[]).ok();
-    restored.assert_ordinary();
 }

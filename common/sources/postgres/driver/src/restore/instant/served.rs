@@ -12,7 +12,6 @@ use crate::{
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::retry::Backoff;
-use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
 use holdfast_restore::{
     RestoreError, Result, Snapshot,
     error::io_error,
@@ -44,8 +43,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const START_WAIT: Duration = Duration::from_secs(3);
 /// The first and the longest pause after a failed attempt to fetch. Attempts continue until the process is stopped.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The directory for the temporary files of queries, which are the most likely to fill a disk.
-const TEMPORARY_DIR: &[u8] = b"pgsql_tmp";
 
 /// The mounted directories of an instant restore. They are detached on drop.
 pub(crate) struct Served {
@@ -132,7 +129,7 @@ impl Served {
             .map(|(root, files)| Overlay::new(root, files, &pages, extras.take()))
             .collect();
         let is_disposable = state.server.is_none();
-        let writes = if is_disposable || repairs_torn_pages(data_dir.as_fd()) {
+        let writes = if is_disposable {
             Writes::Cached
         } else {
             Writes::Immediate
@@ -227,7 +224,7 @@ impl Served {
         let (mount, mut filling) = (&self.mounts[0], Some(self.start_filling()));
         while !mount.has_ended() {
             if self.pages.has_lost_writes() {
-                return Err(io_error("write to", &self.state.trees[0].dir)(Errno::IO.into()));
+                return Err(io_error("sync", &self.state.trees[0].dir)(Errno::IO.into()));
             }
             if should_stop() {
                 return self.stop_server();
@@ -257,15 +254,6 @@ impl Served {
 
 fn open(dir: &Path) -> Result<OwnedFd> {
     target_dir::open_existing(dir, None)?.ok_or_else(|| io_error("open", dir)(Errno::NOENT.into()))
-}
-
-/// Whether the cluster's last checkpoint had `full_page_writes`. Otherwise it relies on atomic writes of its pages.
-fn repairs_torn_pages(data_dir: BorrowedFd<'_>) -> bool {
-    let path = format!("global/{}", state::CONTROL_NAME);
-    let Ok(Some(bytes)) = files::read(data_dir, path.as_bytes(), CONTROL_FILE_LEN) else {
-        return false;
-    };
-    ControlFile::decode(&bytes).is_ok_and(|control| control.checkpoint.full_page_writes)
 }
 
 fn extras(
@@ -303,7 +291,6 @@ fn extras(
         alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
         status_name: state::STATUS_FILE.as_bytes(),
         status: Box::new(status),
-        uncached_dir: TEMPORARY_DIR,
         arrival: Box::new(move |path: &[u8]| {
             gate.as_ref()
                 .map_or(Arrival::NotExpected, |gate| gate.arrival_of(path))
