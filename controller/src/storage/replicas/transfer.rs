@@ -24,7 +24,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard},
+    time::Instant,
+};
 
 const FULL: &str = "the store is full; add space, or see `holdfastctl store prune`";
 /// Maximum number of attempts to copy a vault's packs. An attempt is repeated if garbage collection or a new listing
@@ -69,7 +72,8 @@ pub(super) enum Copied {
 enum Turn {
     /// Nothing needs to be sent, or can be.
     Settled(Copied),
-    Ready(Slot),
+    /// The slot for the copy, and the object's lock.
+    Ready(Slot, OwnedMutexGuard<()>),
 }
 
 /// The number of key objects that every store should have.
@@ -265,7 +269,7 @@ impl<'a> Transfer<'a> {
         self.copy_in_turn(object, turn).await
     }
 
-    /// Waits for bandwidth, and then for a slot, so that a throttled copy keeps no slot from an acknowledgement.
+    /// Waits for bandwidth, the object's lock and a slot. The slot comes last, so that only running copies hold one.
     async fn wait_for_turn(&self, object: Object) -> Result<Turn> {
         if self.replica.has(&object) {
             return Ok(Turn::Settled(Copied::Stored));
@@ -282,18 +286,19 @@ impl<'a> Transfer<'a> {
             return Ok(Turn::Settled(Copied::Unrepaired));
         }
         self.pace(object.len).await?;
-        Ok(Turn::Ready(self.replica.transfers.admit(object.len).await))
+        let guard = self.replica.lock_object(object.kind).await;
+        if self.replica.has(&object) {
+            return Ok(Turn::Settled(Copied::Stored));
+        }
+        let slot = self.replica.transfers.admit(object.len).await;
+        Ok(Turn::Ready(slot, guard))
     }
 
     async fn copy_in_turn(&self, object: Object, turn: Turn) -> Result<Copied> {
-        let mut slot = match turn {
+        let (mut slot, _guard) = match turn {
             Turn::Settled(copied) => return Ok(copied),
-            Turn::Ready(slot) => slot,
+            Turn::Ready(slot, guard) => (slot, guard),
         };
-        let _guard = self.replica.lock_object(object.kind).await;
-        if self.replica.has(&object) {
-            return Ok(Copied::Stored);
-        }
         let pack = object.is_pack().then_some(PackId(object.hash));
         // An examination shows whether a failure concerns only this pack, which is then recorded and skipped.
         let read = self.sites.read_intact(object).await;
