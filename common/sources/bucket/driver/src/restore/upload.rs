@@ -49,7 +49,7 @@ pub(super) struct Uploads<'u> {
     target: &'u Target<'u>,
     limit: TransferLimit,
     /// A slot is held until its result is collected, so that no failure stays unnoticed.
-    running: JoinSet<Result<(Uploaded, Slot), ObjectError>>,
+    running: JoinSet<(Result<Uploaded, ObjectError>, Slot)>,
 }
 
 impl<'u> Uploads<'u> {
@@ -83,16 +83,12 @@ impl<'u> Uploads<'u> {
             let upload = async move {
                 let metadata = &object.record.metadata;
                 let written = bucket.put(&object.key, metadata, body.into(), replaces).await;
-                verdict(written).map(|verdict| {
-                    (
-                        Uploaded {
-                            object,
-                            state,
-                            verdict,
-                        },
-                        slot,
-                    )
-                })
+                let outcome = verdict(written).map(|verdict| Uploaded {
+                    object,
+                    state,
+                    verdict,
+                });
+                (outcome, slot)
             };
             self.running.spawn_on(upload, &target.runtime);
         }
@@ -124,8 +120,9 @@ impl<'u> Uploads<'u> {
         let Some(joined) = target.wait(async { Ok(self.running.join_next().await) })? else {
             return Ok(None);
         };
-        let outcome = joined.map_err(|error| ObjectError::failed(ErrorKind::Internal, error.to_string()))?;
-        let (uploaded, mut slot) = outcome?;
+        let (outcome, mut slot) =
+            joined.map_err(|error| ObjectError::failed(ErrorKind::Internal, error.to_string()))?;
+        let uploaded = outcome?;
         if uploaded.verdict.is_ok() {
             slot.mark_complete();
         }
