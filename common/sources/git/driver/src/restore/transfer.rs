@@ -8,12 +8,13 @@ mod tests;
 
 use super::{error, program::Git, work_copy::WorkCopy};
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_restore::Result;
+use holdfast_restore::{Result, error::io_error};
 use std::{
     cmp::Ordering,
     fs::File,
     io::{self, BufRead as _, BufReader, BufWriter, Seek as _, Write as _},
     os::unix::fs::FileExt as _,
+    path::Path,
 };
 
 /// `git pack-objects` refuses very long lines. The path after an ID only helps it to choose deltas.
@@ -52,24 +53,34 @@ impl<'t> Transfer<'t> {
         ))
     }
 
-    /// Whether the target has every object that is reachable from the tip. The copy needs no objects for this.
+    /// Whether the target can read every object that is reachable from the tip. The copy needs no objects for this.
     pub fn is_complete(&self) -> Result<bool> {
+        match self.read_history() {
+            Err(cause) if cause.kind() == ErrorKind::Findings => Ok(false),
+            result => result,
+        }
+    }
+
+    /// As [`Self::is_complete`], but Git may also report a missing or damaged object by failing.
+    fn read_history(&self) -> Result<bool> {
+        let failed = || self.copy.private.error::<io::Error>("read a list in", "");
         let walk = ["rev-list", "--objects", "--no-object-names", self.tip, "--"];
+        let mut ids = self.output(self.target, &walk, None)?;
         // The walk does not open blobs, so it accepts the empty object files that a crash can leave.
         let inspect = ["cat-file", "--buffer", "--batch-check=%(objecttype)"];
-        let types = self
-            .output(self.target, &walk, None)
-            .and_then(|ids| self.output(self.target, &inspect, Some(ids)));
-        let types = match types {
-            Err(cause) if cause.kind() == ErrorKind::Findings => return Ok(false),
-            result => result?,
-        };
+        let types = self.output(self.target, &inspect, Some(ids.try_clone().map_err(failed())?))?;
         for line in BufReader::new(types).lines() {
-            let line = line.map_err(self.copy.private.error("read a list in", ""))?;
-            if line.ends_with(" missing") {
+            if line.map_err(failed())?.ends_with(" missing") {
                 return Ok(false);
             }
         }
+        // A type is read from the object's header, which is intact in a truncated blob.
+        ids.rewind().map_err(failed())?;
+        let null = Path::new("/dev/null");
+        let discarded = File::options().write(true).open(null);
+        let discarded = discarded.map_err(io_error("open", null))?;
+        let read = ["cat-file", "--buffer", "--batch"];
+        self.target.run_with(&read, Some(ids), Some(&discarded))?;
         Ok(true)
     }
 

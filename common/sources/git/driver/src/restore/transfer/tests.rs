@@ -280,3 +280,16 @@ async fn no_ref_is_created_above_an_unreadable_blob() {
     restore(&source, None, "topic", &target).await.unwrap_err();
     assert_eq!(target.run("for-each-ref refs/heads/topic"), "");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_ref_is_created_above_a_truncated_blob() {
+    let source = Bare::with_topic("sha1");
+    let target = Bare::with_topic("sha1");
+    target.run("update-ref -d refs/heads/topic");
+    let path = target.lose("v1:dir/file");
+    let name = path.strip_prefix(target.dir.path()).unwrap();
+    let intact = fs::read(source.dir.path().join(name)).unwrap();
+    fs::write(&path, &intact[..intact.len() / 2]).unwrap();
+    restore(&source, None, "topic", &target).await.unwrap_err();
+    assert_eq!(target.run("for-each-ref refs/heads/topic"), "");
+}
