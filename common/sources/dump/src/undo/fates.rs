@@ -3,7 +3,7 @@
 
 use super::{
     live::Subject,
-    merge::{Change, FALSE, NULL, invalid_row},
+    merge::{Change, DOUBTFUL, FALSE, NULL, invalid_row},
     read,
 };
 use crate::Result;
@@ -33,7 +33,7 @@ pub(super) fn mark(subject: &mut Subject, fate_of: impl Fn(&Change) -> Result<Fa
         if change.new != NULL && change.dispute == FALSE {
             match fate_of(&change)? {
                 Fate::Kept => {}
-                Fate::Unknown => change.dispute = b"?".to_vec(),
+                Fate::Unknown => change.dispute = DOUBTFUL.to_vec(),
                 Fate::Deleted => change.dispute = b"d".to_vec(),
             }
         }

@@ -28,14 +28,22 @@ pub(super) struct Filler<'f> {
     encoding: &'f str,
     /// The psql commands that record a transaction as a part of the undo.
     marking: String,
+    /// Whether a preview has found conflicts. The batches cannot tell them from other rows whose identity is in doubt.
+    has_conflicts: bool,
 }
 
 impl<'f> Filler<'f> {
-    pub fn new(target: &'f Client, encoding: &'f str, markers: impl Iterator<Item = String>) -> Self {
+    pub fn new(
+        target: &'f Client,
+        encoding: &'f str,
+        markers: impl Iterator<Item = String>,
+        has_conflicts: bool,
+    ) -> Self {
         Self {
             target,
             encoding,
             marking: markers.map(|text| marker::statement(&text) + "\n").collect(),
+            has_conflicts,
         }
     }
 
@@ -142,11 +150,9 @@ impl<'f> Filler<'f> {
             literal(self.encoding)
         )?;
         // A row with other changes is reverted completely or not at all, so it is left to the live transaction.
-        for (number, change) in batch
-            .iter()
-            .enumerate()
-            .filter(|(_, change)| change.is_plain_update())
-        {
+        for (number, change) in batch.iter().enumerate().filter(|(_, change)| {
+            change.is_plain_update() || (change.is_doubtful_update() && !self.has_conflicts)
+        }) {
             let old = fields(subject, &change.old)?;
             if differences(&old, &fields(subject, &change.new)?).iter().eq(&lost) {
                 let values = Vec::from_iter(key.iter().chain(&lost).map(|index| old[*index]));

@@ -14,6 +14,8 @@ use std::{
 pub(super) const NULL: &[u8] = b"\\N";
 const TRUE: &[u8] = b"t";
 pub(super) const FALSE: &[u8] = b"f";
+/// The mark of a row that may have been deleted and inserted again.
+pub(super) const DOUBTFUL: &[u8] = b"?";
 
 /// One line in the text format of `COPY`. The fields are not decoded.
 #[derive(Debug, Default, PartialEq)]
@@ -87,8 +89,17 @@ impl Change {
 
     /// Whether both rows are versions of the same one, and only the incident changed it.
     pub fn is_plain_update(&self) -> bool {
+        self.dispute == FALSE && self.is_update()
+    }
+
+    /// Like [`Self::is_plain_update`], for a row that may have been deleted and inserted again since.
+    pub fn is_doubtful_update(&self) -> bool {
+        self.dispute == DOUBTFUL && self.is_update()
+    }
+
+    fn is_update(&self) -> bool {
         let is_replaced = self.old_place.contains(&b':') && self.old_place != self.new_place;
-        self.old != NULL && self.new != NULL && self.dispute == FALSE && !is_replaced
+        self.old != NULL && self.new != NULL && !is_replaced
     }
 
     /// Keeps one of the two places that `read::link` wrote. An ordinary update needs no link, and its earlier place shows
@@ -276,6 +287,24 @@ mod tests {
             merged(&first, &second).unwrap().0,
             lines(&[("c", "{old,2}", "-")])
         );
+    }
+
+    #[test]
+    fn a_deleted_or_disputed_row_is_neither_plain_nor_doubtful() {
+        for (dispute, expected) in [
+            (b"f", [true, false]),
+            (b"?", [false, true]),
+            (b"d", [false, false]),
+            (b"t", [false, false]),
+        ] {
+            let change = Change {
+                dispute: dispute.to_vec(),
+                old: b"{1,a}".to_vec(),
+                new: b"{1,b}".to_vec(),
+                ..Change::default()
+            };
+            assert_eq!([change.is_plain_update(), change.is_doubtful_update()], expected);
+        }
     }
 
     #[test]

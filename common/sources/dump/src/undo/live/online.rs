@@ -27,7 +27,8 @@ impl Changes {
             conflicts: None,
             ..*run
         };
-        if self.transact(target, &work, &preview, choices)?.conflicts() > 0 && !run.skip_conflicts {
+        let has_conflicts = self.transact(target, &work, &preview, choices)?.conflicts() > 0;
+        if has_conflicts && !run.skip_conflicts {
             return self.transact(
                 target,
                 &work,
@@ -42,6 +43,7 @@ impl Changes {
             target,
             &self.encoding,
             self.event_ids(choices).map(Undos::marker_of_part),
+            has_conflicts,
         );
         let setup = |parts: &[Part<'_>], schema: &Script| -> Result<Vec<u8>> {
             let mut script = Vec::new();
