@@ -64,19 +64,20 @@ impl Dump {
         }
         if let Some(replay) = &dump.replay {
             dump.adopt(replay.description.clone());
-            // A replay writes a new archive.
-            for database in &mut dump.manifest.databases {
-                database.block_offsets.clear();
-            }
             ScratchServer::check_programs(dump.manifest.major)?;
         }
         Ok(dump)
     }
 
-    /// Replaces the manifest and the roles with those of a later copy of the definitions, if there is one.
+    /// Prepares for a replay. Replaces the manifest and the roles with those of a later copy of the definitions, if there
+    /// is one.
     pub fn adopt(&mut self, description: Option<(Manifest, Vec<u8>)>) {
         if let Some((manifest, globals)) = description {
             (self.manifest, self.globals) = (manifest, Some(globals));
+        }
+        // A replay writes a new archive.
+        for database in &mut self.manifest.databases {
+            database.block_offsets.clear();
         }
     }
 

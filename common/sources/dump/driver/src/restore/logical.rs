@@ -136,7 +136,7 @@ impl LogicalRestorer {
             report.notes.extend(dump.manifest.notes);
             Ok(report)
         };
-        let mut report = restore().map_err(|error| scratch.explain(error))?;
+        let mut report = scratch.conclude(restore())?;
         report.notes.extend(notes);
         if job.options.dry_run {
             report.notes.push(

@@ -80,7 +80,7 @@ pub(super) fn from_backup(
         }
     }
     let copied = copy_tables(logical, job, &source, &target, &names);
-    let mut report = copied.map_err(|error| scratch.explain(error))?;
+    let mut report = scratch.conclude(copied)?;
     report.notes.extend(notes);
     Ok(report)
 }

@@ -82,7 +82,7 @@ impl<'s, 'j> States<'s, 'j> {
         };
         let phase = Phase::start("undo-read");
         let outcome = unlock(&state).and_then(|is_paused| read(&state.client).map(|()| is_paused));
-        let is_paused = outcome.map_err(|error| state.server.explain(error.into()))?;
+        let is_paused = state.server.conclude(outcome.map_err(Into::into))?;
         phase.finish();
         self.paused = is_paused.then_some(state);
         Ok(())
@@ -99,7 +99,7 @@ impl<'s, 'j> States<'s, 'j> {
         let state = self.recover(stop)?;
         phase.finish();
         let outcome = promote(&state).and_then(|()| change(&state.client));
-        outcome.map_err(|error| state.server.explain(error.into()))
+        state.server.conclude(outcome.map_err(Into::into))
     }
 
     /// Stops the server, and removes its files.

@@ -162,6 +162,14 @@ impl Served {
         self.pages.last_error()
     }
 
+    /// Fails if the mount has lost a write.
+    pub(crate) fn check_writes(&self) -> Result<()> {
+        if self.pages.has_lost_writes() {
+            return Err(io_error("write to", &self.state.trees[0].dir)(Errno::IO.into()));
+        }
+        Ok(())
+    }
+
     /// The data directory below its mount.
     fn data_dir(&self) -> BorrowedFd<'_> {
         self.overlays[0].root.as_fd()
@@ -223,9 +231,7 @@ impl Served {
         files::remove(self.data_dir(), marker::NAME.as_bytes())?;
         let (mount, mut filling) = (&self.mounts[0], Some(self.start_filling()));
         while !mount.has_ended() {
-            if self.pages.has_lost_writes() {
-                return Err(io_error("sync", &self.state.trees[0].dir)(Errno::IO.into()));
-            }
+            self.check_writes()?;
             if should_stop() {
                 return self.stop_server();
             }

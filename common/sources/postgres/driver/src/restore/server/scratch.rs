@@ -276,6 +276,16 @@ impl ScratchServer {
         Server::scratch(&self.socket_dir(), scratch_settings::PORT, user, options)
     }
 
+    /// Returns the outcome of work on the server. It is an error after a lost write, because the mount then refuses to
+    /// open files, and PostgreSQL takes a segment that it cannot open for the end of its table.
+    pub fn conclude<T>(&self, outcome: Result<T>) -> Result<T> {
+        let checked = outcome.and_then(|value| {
+            self.served.as_ref().map_or(Ok(()), Served::check_writes)?;
+            Ok(value)
+        });
+        checked.map_err(|error| self.explain(error))
+    }
+
     /// Adds the cause to an error of the server, which sees a failed fetch or a lost write only as an I/O error.
     pub fn explain(&self, error: RestoreError) -> RestoreError {
         match self.served.as_ref().and_then(Served::last_error) {
