@@ -89,6 +89,7 @@ enum Command {
         config: PathBuf,
     },
     AllowUndo(crate::restore::undo::permission::AllowUndoArgs),
+    AllowMaskedCopy(crate::restore::by_kind::AllowMaskedCopyArgs),
     /// Set up backups of a service on this host.
     ///
     /// Shows what it will change and asks. It then configures the service and the agent, registers the source, checks
@@ -375,6 +376,7 @@ async fn run(command: Command) -> Result<()> {
         }
         Command::Promote(args) => args.run().map(|text| report(&text)),
         Command::AllowUndo(args) => args.run().map(|text| report(&text)),
+        Command::AllowMaskedCopy(args) => args.run(crate::kinds::tables()).await.map(|text| report(&text)),
         Command::Instant(command) => instant::run(command, crate::kinds::tables()).await,
         Command::Protect(args) => protect::run(args).await,
         Command::Run {

@@ -1,5 +1,7 @@
 //! The restore job for source kinds that have their own restorer.
 
+pub(crate) use holdfast_driver_dump::masked_copy::AllowArgs as AllowMaskedCopyArgs;
+
 use crate::{kinds, restore::replay};
 use holdfast_core::{Code, Result, SourceRef, fault};
 use holdfast_driver_dump::logical;

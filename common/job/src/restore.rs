@@ -11,6 +11,9 @@ pub enum Destination {
     Directory {
         path: String,
     },
+    File {
+        path: String,
+    },
     /// A running server, by its address or by its section in `agent.toml`.
     Server {
         name: String,
@@ -25,6 +28,7 @@ impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory { path } => write!(f, "directory {}", escape(path)),
+            Self::File { path } => write!(f, "file {}", escape(path)),
             Self::Server { name, databases } => {
                 let names = escape(&databases.join(", "));
                 match databases.len() {

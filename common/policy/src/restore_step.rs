@@ -41,6 +41,9 @@ pub struct RestoreStep {
     /// The section of `agent.toml` that describes the target server or command.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub into: Option<Name>,
+    /// `into` names a `[masked_copy.NAME]` section, which receives a masked copy. A drill delivers it too.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub masked: bool,
     /// The target directory need not be empty.
     #[serde(skip_serializing_if = "Not::not")]
     pub in_place: bool,
@@ -208,6 +211,9 @@ impl RestoreStep {
                 return Err(format!("a group restore requires 1 to {MEMBERS_MAX} `members`"));
             }
         }
+        if self.members.iter().any(|member| member.masked) {
+            return Err("`masked` does not apply to the members of a group".into());
+        }
         let targets = self.targets();
         let mut sources = BTreeSet::new();
         for (index, target) in targets.iter().enumerate() {
@@ -248,6 +254,20 @@ impl RestoreStep {
             if path.as_ref().is_some_and(|path| !is_plain(Path::new(path))) {
                 return Err(format!("`{name}` must be an absolute path without `..`"));
             }
+        }
+        let masked_copy = Self {
+            source: self.source.clone(),
+            agent: self.agent.clone(),
+            into: self.into.clone(),
+            masked: true,
+            replay: self.replay,
+            timeline: self.timeline,
+            accept_loss: self.accept_loss,
+            if_suspect: self.if_suspect,
+            ..Self::default()
+        };
+        if self.masked && *self != masked_copy {
+            return Err("`masked` requires `into`, whose section has the other settings of the copy".into());
         }
         if self.instant && !self.start {
             return Err("`instant` requires `start`".into());
@@ -318,6 +338,14 @@ mod tests {
                 "absolute",
             ),
             (json!({"group": "shop", "to": "/srv"}), "each member"),
+            (
+                json!({"source": "a/db", "agent": "b", "to": "/srv", "masked": true}),
+                "requires `into`",
+            ),
+            (
+                group(json!([{"source": "a/db", "into": "copy", "masked": true}])),
+                "members of a group",
+            ),
             (group(json!([])), "`members`"),
             (
                 group(json!([{"source": "a/db", "to": "/a"}, {"source": "a/db", "to": "/b"}])),

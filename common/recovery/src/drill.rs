@@ -150,7 +150,10 @@ pub(crate) fn rewrite(
         }
         (None, _) => return None,
     };
-    if let Operation::Restore(step) = &mut operation {
+    // A masked copy is restored in scratch space anyway, and can replace only an earlier masked copy.
+    if let Operation::Restore(step) = &mut operation
+        && !step.masked
+    {
         let is_group = step.group.is_some();
         // The drill's `agent` setting overrides the agents of the plan's steps, but not the agent of a replacement.
         let drill_agent = match replacement {
@@ -238,6 +241,13 @@ mod tests {
                 assert_eq!((step.validate(), step.is_destructive()), (Ok(()), false));
             }
         }
+    }
+
+    #[test]
+    fn a_drill_delivers_a_masked_copy() {
+        let restore = json!({"source": "db1/main", "agent": "db1", "into": "staging", "masked": true});
+        let plan = plan(&json!({}), &json!([{"name": "copy", "restore": restore}])).unwrap();
+        assert_eq!(plan.drill_tasks(), plan.tasks());
     }
 
     #[test]

@@ -134,6 +134,11 @@ impl Request<'_> {
 }
 
 impl ServerArgs {
+    /// The path of `--into file:PATH`.
+    pub fn file(&self) -> Option<PathBuf> {
+        self.into.as_deref()?.strip_prefix("file:").map(PathBuf::from)
+    }
+
     /// Rejects `--into`, `--server-program` and `--into-command`, for a restore that only writes to a directory.
     pub fn reject_for_files(&self) -> Result<()> {
         if self.into.is_some() || self.server_program.is_some() {

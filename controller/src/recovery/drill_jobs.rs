@@ -35,6 +35,15 @@ pub(super) fn resolve(
     let no_tails = TailSpans::default();
     let tails = if store.is_some() { &no_tails } else { tails };
     let mut resolved = restore::resolve(view, tails, step, Goal::of(run, name), now, known_until)?;
+    // The agent's section ensures that such a job replaces nothing but an earlier masked copy.
+    if step.masked {
+        return match store {
+            Some(_) => Err(Error::invalid(
+                "`drill.store` cannot be used with a masked copy".to_owned(),
+            )),
+            None => Ok(resolved),
+        };
+    }
     let real_step = real_step(plan, name);
     let mut members = written_members(view, &plan.name, name)?.into_iter();
     for order in &mut resolved.jobs {

@@ -173,7 +173,13 @@ pub(crate) fn resolve(
                      members do not contain"
                 ));
             }
-            work::cluster_restore(settings, snapshot.id, recovery)
+            if settings.masked {
+                work::masked_copy(settings, snapshot.id, recovery, None)
+            } else {
+                work::cluster_restore(settings, snapshot.id, recovery)
+            }
+        } else if settings.masked {
+            work::masked_copy(settings, snapshot.id, None, stream_replay.as_ref())
         } else {
             work::source_restore(rules, &restore, step, snapshot.id, stream_replay)
         };

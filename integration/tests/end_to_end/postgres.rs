@@ -13,6 +13,7 @@ mod isolation;
 mod kills;
 mod layouts;
 mod logins;
+mod masked;
 mod members;
 mod newest_state;
 mod other_node;

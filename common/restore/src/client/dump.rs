@@ -1,6 +1,7 @@
 //! Arguments of `restore` and `recover` for restores into a running PostgreSQL server.
 
 use clap::Args;
+use std::path::PathBuf;
 
 /// Options for PostgreSQL dumps, and for tables or a database of a physical backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
@@ -48,6 +49,15 @@ pub struct DumpArgs {
     /// With --database: also create the roles that the server lacks. A restore of all databases does so by default.
     #[arg(long, conflicts_with_all = ["to", "table"], help_heading = "PostgreSQL")]
     pub globals: bool,
+    /// With --into: deliver only a copy of the database that is masked by the rules in this file. `--into file:PATH` writes an archive for pg_restore or, with --table, a CSV file.
+    #[arg(long, value_name = "RULES", requires = "into", conflicts_with_all = ["to", "condition", "triggers", "rename", "into_database", "globals", "republish"], help_heading = "PostgreSQL")]
+    pub mask: Option<PathBuf>,
+    /// With --mask: a file with the secret key of the pseudonyms [default: a random key].
+    #[arg(long, value_name = "FILE", requires = "mask", conflicts_with_all = ["to", "propose_rules"], help_heading = "PostgreSQL")]
+    pub mask_key: Option<PathBuf>,
+    /// With --into file:PATH: write proposed rules for --mask, based on the database's schema.
+    #[arg(long, requires = "into", conflicts_with_all = ["to", "mask", "table"], help_heading = "PostgreSQL")]
+    pub propose_rules: bool,
     /// With --into: do not restore ownership and privileges.
     #[arg(long, conflicts_with = "to", help_heading = "PostgreSQL")]
     pub no_owner: bool,

@@ -7,6 +7,7 @@
 mod contents;
 mod excerpt;
 mod load;
+pub mod masked;
 mod recovered;
 mod rewrite;
 mod stream;

@@ -14,6 +14,7 @@ pub mod database;
 mod error;
 pub mod hosts;
 pub mod manifest;
+pub mod mask;
 mod process;
 pub mod provider;
 pub mod roles;

@@ -2,6 +2,7 @@
 
 use super::OutputArgs;
 use clap::{Subcommand, ValueEnum};
+use holdfast_core::{Name, SourceRef};
 use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
@@ -29,6 +30,29 @@ pub(crate) enum DrillCommand {
         /// Print the ID of the run and exit without waiting.
         #[arg(long)]
         detach: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Deliver a masked copy of a PostgreSQL database on a schedule, and deliver the first one now.
+    ///
+    /// Saves a plan of this name, whose drills deliver the copy. First run `holdfast-agent allow-masked-copy` on the
+    /// agent's host. Exits with 1 if the first copy fails.
+    #[command(after_help = "Examples:\n  holdfastctl plan mask staging --source db1/main")]
+    Mask {
+        /// The name that was given to `holdfast-agent allow-masked-copy`.
+        name: Name,
+        /// The source whose backups are copied.
+        #[arg(long, value_name = "AGENT/NAME")]
+        source: SourceRef,
+        /// The agent that restores and masks [default: the source's].
+        #[arg(long)]
+        agent: Option<Name>,
+        /// When to deliver a copy, in the syntax of a policy's schedule.
+        #[arg(long, default_value = "0 5 * * *")]
+        schedule: String,
+        /// The time zone of the schedule.
+        #[arg(long, value_name = "ZONE", default_value = "UTC")]
+        time_zone: String,
         #[command(flatten)]
         output: OutputArgs,
     },

@@ -185,7 +185,9 @@ fn limitation(task: &Task, executed: Option<&StepRun>) -> Option<String> {
         operation if operation.recovers_data() && !restores => Some(format!(
             "step {name} recovers data but was not tested, so the RTO and RPO do not cover it"
         )),
-        Operation::Restore(step) if step.targets().iter().any(|target| target.into.is_some()) => {
+        Operation::Restore(step)
+            if !step.masked && step.targets().iter().any(|target| target.into.is_some()) =>
+        {
             Some(format!(
                 "step {name} restored into scratch space, so loading the data into its real target was not tested"
             ))

@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId};
 use holdfast_kind::restore::{Method, Restore, Step, Target};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// Returns the restore rules of a source's kind. Fails if a plan cannot restore the kind.
 pub(super) fn rules_of(source: &Source) -> Result<&'static Restore> {
@@ -34,7 +34,11 @@ pub(super) fn check<'a>(
     rules: &'a Restore,
     step: &RestoreStep,
 ) -> Result<(&'a Target, Option<String>), String> {
-    let target = if step.into.is_some() {
+    if step.masked && !rules.accepts("mask") {
+        return Err("`masked` applies only to PostgreSQL".into());
+    }
+    // A physical backup is recovered in a scratch directory before it is masked.
+    let target = if step.into.is_some() && (rules.server.is_some() || !step.masked) {
         &rules.server
     } else {
         &rules.directory
@@ -82,13 +86,7 @@ pub(super) fn cluster_restore(
         target: step.to.clone().unwrap_or_default(),
         in_place: step.in_place,
         tablespaces: step.tablespaces.clone(),
-        recovery: recovery.map(|spec| match step.timeline {
-            Some(timeline) if spec.target != "immediate" => RecoverySpec {
-                timeline: timeline.to_string(),
-                ..spec
-            },
-            _ => spec,
-        }),
+        recovery: recovery.map(|spec| on_timeline(step, spec)),
         exclusive: false,
         action: "promote".into(),
         accept_loss: step.accept_loss,
@@ -98,6 +96,41 @@ pub(super) fn cluster_restore(
         // Set when the job is offered, so that plans also run below the cluster level that stores this field.
         production: false,
     })
+}
+
+/// Builds the job that delivers a masked copy. `recovery` applies to a physical backup, and `replay` to a dump.
+pub(super) fn masked_copy(
+    step: &RestoreStep,
+    snapshot: SnapshotId,
+    recovery: Option<RecoverySpec>,
+    replay: Option<&Value>,
+) -> JobWork {
+    let recovery = recovery.map(|spec| on_timeline(step, spec)).map(
+        |spec| json!({"target": spec.target, "value": spec.value, "timeline": spec.timeline, "inclusive": true}),
+    );
+    let mut options = json!({"masked": {"recovery": recovery, "accept_loss": step.accept_loss}});
+    if let Some(replay) = replay {
+        options["replay"] = replay.clone();
+    }
+    JobWork::RestoreSource(SourceRestoreSpec {
+        snapshot,
+        target: step.into.as_ref().map(ToString::to_string).unwrap_or_default(),
+        options: options.to_string(),
+        in_place: false,
+        dry_run: false,
+        no_space_check: false,
+    })
+}
+
+/// Applies the step's `timeline` to a recovery target.
+fn on_timeline(step: &RestoreStep, spec: RecoverySpec) -> RecoverySpec {
+    match step.timeline {
+        Some(timeline) if spec.target != "immediate" => RecoverySpec {
+            timeline: timeline.to_string(),
+            ..spec
+        },
+        _ => spec,
+    }
 }
 
 /// Builds the restore job for any other kind. `step` is the entire step, which may restore a group.

@@ -25,7 +25,7 @@ use serde_json::{Map, Value};
 #[async_trait]
 impl AgentDriver for Driver {
     fn tables(&self) -> Vec<&'static dyn AnyTable> {
-        vec![&SECTIONS]
+        vec![&SECTIONS, &crate::masked_copy::SECTIONS]
     }
 
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {

@@ -4,6 +4,7 @@ use crate::{
     Driver,
     restore::{
         Continuous, DumpRestorer, JobOptions, JobRecovery, LogicalRestorer, Options, Physical, bin_dirs,
+        masked::{MaskedRestorer, Masking, Product},
         read_base,
     },
 };
@@ -84,11 +85,47 @@ pub fn prepare(request: &Request<'_>, physical: Option<Physical>) -> Result<Prep
         }),
         on_warning: Box::new(move |warning: &str| on_warning(warning)),
     };
+    if let Some(product) = masked_product(request)? {
+        let into = restorer.restore.into.as_ref();
+        return Ok(Prepared {
+            database: into.and_then(|server| server.database.clone()),
+            agent_options: Err(invalid("--mask and --propose-rules cannot be used with --agent")
+                .with_hint("an agent delivers masked copies with `holdfastctl plan mask`")),
+            restorer: Box::new(MaskedRestorer {
+                logical: restorer,
+                product,
+            }),
+        });
+    }
     Ok(Prepared {
         database: destination_database(&restorer.restore),
         agent_options: agent_options(&restorer, request.server),
         restorer: Box::new(restorer),
     })
+}
+
+/// What `--mask` or `--propose-rules` produces; `None` without them.
+fn masked_product(request: &Request<'_>) -> Result<Option<Product>> {
+    let args = request.dump;
+    let file = absolute(&request.server.file())?;
+    let Some(rules) = &args.mask else {
+        return match (args.propose_rules, file) {
+            (true, Some(file)) => Ok(Some(Product::Proposal(file))),
+            (true, None) => Err(invalid("--propose-rules requires --into file:PATH")),
+            (false, Some(_)) => Err(invalid("--into file:PATH requires --mask or --propose-rules")),
+            (false, None) => Ok(None),
+        };
+    };
+    if args.table.len() > usize::from(file.is_some()) {
+        return Err(invalid(
+            "with --mask, --table writes one table as CSV, and requires --into file:PATH",
+        ));
+    }
+    let masking = Masking::read(rules, args.mask_key.as_deref())?;
+    Ok(Some(match file {
+        Some(file) => Product::File(masking, file),
+        None => Product::Database(masking),
+    }))
 }
 
 /// Builds the restorer for this machine. With `--agent`, `--into` names a section of `agent.toml` and is not parsed as
@@ -118,7 +155,7 @@ pub fn restorer(request: &Request<'_>) -> Result<DumpRestorer> {
         is_section: false,
         options: options(args, server_args),
         condition: args.condition.clone(),
-        into: (is_into_server && !request.is_on_agent)
+        into: (is_into_server && !request.is_on_agent && server_args.file().is_none())
             .then(|| Server::new(&config))
             .transpose()?,
         bin_dirs: bin_dirs(),

@@ -7,6 +7,7 @@ pub mod client;
 mod config;
 mod events;
 pub mod logical;
+pub mod masked_copy;
 mod protect;
 pub mod restore;
 mod setup;

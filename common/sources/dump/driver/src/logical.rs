@@ -1,17 +1,11 @@
-//! Restores of PostgreSQL tables and databases from a physical backup.
+//! Restores of PostgreSQL tables and databases from a physical backup, and masked copies.
 
-use crate::restore::{JobOptions, LogicalRestorer, Physical};
-use holdfast_core::{Result, fault};
-use holdfast_driver_postgres::{
-    jobs::recovery_target,
-    restore::{Backup, RecoverTo, TargetAction},
+use crate::{
+    masked_copy,
+    restore::{JobOptions, LogicalRestorer, Physical},
 };
-use holdfast_engine::{
-    job_context::JobContext,
-    restore_job::{OpenSnapshot, journal::with_successors},
-    sources,
-};
-use holdfast_proto::v1::RecoverySpec;
+use holdfast_core::Result;
+use holdfast_engine::{job_context::JobContext, restore_job::OpenSnapshot, sources};
 use holdfast_restore::restorer::Restorer;
 
 /// Returns the restorer into the section `server` of `agent.toml`, or `None` for any other type of restore.
@@ -21,6 +15,11 @@ pub async fn restorer(
     server: Option<&str>,
     options: &str,
 ) -> Result<Option<Box<dyn Restorer>>> {
+    if let Some(name) = server.filter(|_| masked_copy::is_requested(options)) {
+        return Box::pin(masked_copy::restorer(context, opened, name, options))
+            .await
+            .map(Some);
+    }
     let root = opened.snapshot.root();
     let source = &root.clear.source;
     if server.is_none() || root.sealed.source_kind().is_some() || !JobOptions::is_format_of(options) {
@@ -28,27 +27,10 @@ pub async fn restorer(
     }
     let options: JobOptions = sources::parse(options)?;
     let restore = crate::source::restorer(context, source, server, options.restore)?;
-    let backup = Backup::find(&opened.snapshot).await?;
-    let backup = backup.ok_or_else(|| fault::invalid("the snapshot is not a physical PostgreSQL backup"))?;
-    let mut recover_to = None;
-    if let Some(recovery) = options.recovery {
-        let spec = RecoverySpec {
-            target: recovery.target,
-            value: recovery.value,
-            timeline: recovery.timeline,
-        };
-        recover_to = Some(RecoverTo {
-            recovery: recovery_target::recovery(&spec, TargetAction::Promote, recovery.inclusive)?,
-            journal: with_successors(source, opened, &context.state.keys_for(source)).await?,
-        });
-    }
+    let physical = Physical::open(context, opened, options.recovery, options.accept_loss).await?;
     Ok(Some(Box::new(LogicalRestorer {
         more_tables: options.more_tables,
-        physical: Some(Physical {
-            backup,
-            recover_to,
-            accept_loss: options.accept_loss,
-        }),
+        physical: Some(physical),
         ..restore.into()
     })))
 }

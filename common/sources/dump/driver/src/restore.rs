@@ -7,6 +7,7 @@ mod copies;
 mod databases;
 mod directory;
 mod logical;
+pub(crate) mod masked;
 mod replay;
 mod serve;
 mod stored;

@@ -56,7 +56,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
         help: Help {
             about: "PostgreSQL dumps and single tables",
             options: "into into-database at before latest accept-loss database table where triggers republish as replace globals no-owner \
-                      search-path jobs password-file tls-ca-file",
+                      mask mask-key propose-rules search-path jobs password-file tls-ca-file",
             examples: &[
                 "# One database of a PostgreSQL dump, under another name",
                 "holdfastctl restore app1/shop --database orders --as orders_copy \\",

@@ -296,7 +296,7 @@ fn copy_integer(input: &mut impl Read, output: &mut dyn Write) -> Result<i32> {
 }
 
 /// Encodes an integer as a sign and a magnitude.
-fn integer(value: i32) -> [u8; 5] {
+pub(super) fn integer(value: i32) -> [u8; 5] {
     let [a, b, c, d] = value.unsigned_abs().to_le_bytes();
     [u8::from(value < 0), a, b, c, d]
 }

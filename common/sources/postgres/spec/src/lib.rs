@@ -57,7 +57,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
             about: "Physical PostgreSQL backups",
             options: "to in-place tablespace at before xid lsn name immediate latest exclusive action timeline \
                       accept-loss standby primary restore-command start publish production instant \
-                      server-options into into-database table",
+                      server-options into into-database table mask",
             examples: &[
                 "# PostgreSQL, to a point in time",
                 "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",

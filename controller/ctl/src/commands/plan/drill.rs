@@ -1,4 +1,4 @@
-//! `plan drill`, `plan reports`, `plan report` and `plan verify-report`.
+//! `plan drill`, `plan mask`, `plan reports`, `plan report` and `plan verify-report`.
 //!
 //! A *drill* rehearses a recovery plan in scratch space. Its report can be exported as a signed file.
 
@@ -10,7 +10,11 @@ use crate::{
     drills,
     output::{self, Format, columns},
 };
-use holdfast_core::{ClusterId, ErrorKind, Fault, Result, escape, fault::findings, message};
+use holdfast_core::{
+    ClusterId, ErrorKind, Fault, Name, Result, escape,
+    fault::{self, findings},
+    message,
+};
 use holdfast_job::stored;
 use holdfast_net::{
     drill_report::{Report, Step, Summary, Verdict, duration},
@@ -18,6 +22,7 @@ use holdfast_net::{
     pki::Fingerprint,
     signed_file,
 };
+use holdfast_recovery::RecoveryPlan;
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
@@ -48,6 +53,30 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
             let run = drills::start(cluster, &name, at, backup, agents, consistency.consistent).await?;
             drill(cluster, &name, &run, detach, output.output).await
         }
+        DrillCommand::Mask {
+            name,
+            source,
+            agent,
+            schedule,
+            time_zone,
+            output,
+        } => {
+            let agent = agent.unwrap_or_else(|| source.agent.clone());
+            // A copy need not have the last commits, which may still be on their way to the controllers.
+            let restore = serde_json::json!({"source": source, "agent": agent, "into": name, "masked": true, "accept_loss": true});
+            let document = serde_json::json!({
+                "kind": "RecoveryPlan",
+                "name": name,
+                "description": format!("Masked copy of {source}"),
+                "drill": {"schedule": schedule, "timezone": time_zone},
+                "steps": [{"name": "masked-copy", "restore": restore}],
+            });
+            let plan = RecoveryPlan::from_json(&document.to_string()).map_err(fault::invalid)?;
+            refuse_other_plan(cluster, &name).await?;
+            super::put(cluster, &plan).await?;
+            let run = drills::start(cluster, name.as_str(), None, "", Vec::new(), None).await?;
+            drill(cluster, name.as_str(), &run, false, output.output).await
+        }
         DrillCommand::Reports { name, output } => output::print(&output::rows(
             &drills::list(cluster, name.as_deref()).await?,
             output.output,
@@ -65,6 +94,21 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
             output.output,
         ),
     }
+}
+
+/// Keeps a masked copy from overwriting a plan that has any other step.
+async fn refuse_other_plan(cluster: &Cluster, name: &Name) -> Result<()> {
+    let plans = crate::recovery::plans(cluster).await?;
+    let Some(existing) = plans.iter().find(|plan| plan.name == name.as_str()) else {
+        return Ok(());
+    };
+    let steps = &existing.document["steps"];
+    if steps[0]["restore"]["masked"] == true && steps[1].is_null() {
+        return Ok(());
+    }
+    let text = format!("plan {name} already exists, and has other steps than a masked copy");
+    Err(Fault::new(ErrorKind::Conflict, text)
+        .with_hint("choose another name, or change that plan with `holdfastctl apply`"))
 }
 
 async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: Format) -> Result<()> {

@@ -171,13 +171,16 @@ impl Request<'_> {
     ) -> Result<KindRestore> {
         let printed = PrintedWarnings::default();
         let prepared = prepare(&self.for_driver(kind, Arc::clone(&printed)))?;
-        let destination = match (self.to, &self.server.into) {
-            (Some(dir), _) => directory(dir),
-            (None, Some(name)) => Destination::Server {
+        let destination = match (self.to, self.server.file(), &self.server.into) {
+            (Some(dir), ..) => directory(dir),
+            (None, Some(path), _) => Destination::File {
+                path: path.display().to_string(),
+            },
+            (None, None, Some(name)) => Destination::Server {
                 name: name.clone(),
                 databases: prepared.database.into_iter().collect(),
             },
-            (None, None) => Destination::Command,
+            (None, None, None) => Destination::Command,
         };
         Ok(KindRestore {
             resolved: Resolved {
@@ -204,7 +207,9 @@ impl Request<'_> {
     fn changes_database(&self, kind: &str) -> bool {
         let is_database =
             kind == "postgres" || holdfast_specs::find(kind).is_some_and(|kind| kind.restore.replays_stream);
-        is_database && (self.merges() || self.server.replace || self.files.in_place)
+        is_database
+            && self.server.file().is_none()
+            && (self.merges() || self.server.replace || self.files.in_place)
     }
 
     /// Whether the restore adds keys or rows to existing ones.

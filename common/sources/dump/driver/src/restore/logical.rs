@@ -1,9 +1,17 @@
 //! Restores tables or databases into a running server, from a dump or from a physical backup.
 
 use super::{Continuous, Dump, DumpRestorer, Options, blame_dump, compare, databases, directory, table};
-use holdfast_core::HasKind as _;
-use holdfast_driver_postgres::restore::{Backup, RecoverTo, ScratchServer};
+use holdfast_core::{HasKind as _, fault};
+use holdfast_driver_postgres::{
+    jobs::recovery_target,
+    restore::{Backup, RecoverTo, ScratchServer, TargetAction},
+};
 use holdfast_dump::{Client, DumpError, database::Recovered};
+use holdfast_engine::{
+    job_context::JobContext,
+    restore_job::{OpenSnapshot, journal::with_successors},
+};
+use holdfast_proto::v1::RecoverySpec;
 use holdfast_restore::{
     RestoreError, Result,
     restorer::{Report, RestoreJob, Restorer},
@@ -171,6 +179,36 @@ impl Restorer for LogicalRestorer {
 }
 
 impl Physical {
+    /// Finds the physical backup in a snapshot, and opens the WAL that leads to `recovery`.
+    pub(crate) async fn open(
+        context: &JobContext,
+        opened: &OpenSnapshot,
+        recovery: Option<JobRecovery>,
+        accept_loss: bool,
+    ) -> holdfast_core::Result<Self> {
+        let source = &opened.snapshot.root().clear.source;
+        let backup = Backup::find(&opened.snapshot).await?;
+        let backup =
+            backup.ok_or_else(|| fault::invalid("the snapshot is not a physical PostgreSQL backup"))?;
+        let mut recover_to = None;
+        if let Some(recovery) = recovery {
+            let spec = RecoverySpec {
+                target: recovery.target,
+                value: recovery.value,
+                timeline: recovery.timeline,
+            };
+            recover_to = Some(RecoverTo {
+                recovery: recovery_target::recovery(&spec, TargetAction::Promote, recovery.inclusive)?,
+                journal: with_successors(source, opened, &context.state.keys_for(source)).await?,
+            });
+        }
+        Ok(Self {
+            backup,
+            recover_to,
+            accept_loss,
+        })
+    }
+
     /// Starts the scratch server. Also returns warnings about the recovery.
     pub(super) fn recover(&self, job: &mut RestoreJob<'_>) -> Result<(ScratchServer, Vec<String>)> {
         ScratchServer::recover(job, &self.backup, self.recover_to.clone(), self.accept_loss)
@@ -191,7 +229,10 @@ impl Physical {
             restorer.connect(job, &server, self.backup.manifest.version)
         };
         // Only a superuser can override restored settings that prevent a login, such as a missing library.
-        let user = &restorer.target()?.user;
+        let user = restorer
+            .into
+            .as_ref()
+            .map_or("postgres", |server| server.user.as_str());
         let client = connect(user, true)
             .or_else(|_| connect("postgres", true))
             .or_else(|_| connect(user, false))

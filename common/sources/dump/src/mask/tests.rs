@@ -1,0 +1,182 @@
+//! Tests of the rules, their checks and the proposal.
+
+use super::{
+    Rules,
+    plan::Plan,
+    proposal,
+    schema::{Class, Column, ForeignKey, Name, Table},
+};
+
+const RULES: &str = r#"[public.users]
+id = "keep"
+email = "email"
+born = { replace = "2000-01-01" }
+[public.orders]
+buyer = "email"
+day = "keep"
+"#;
+
+fn name(table: &str) -> Name {
+    Name("public".into(), table.into())
+}
+
+fn schema() -> Vec<Table> {
+    let column = |name: &str, class, type_name: &str| Column {
+        name: name.into(),
+        type_name: type_name.into(),
+        class,
+        ..Column::default()
+    };
+    let users = Table {
+        name: name("users"),
+        root: name("users"),
+        columns: vec![
+            Column {
+                has_sequence: true,
+                ..column("id", Class::Integer, "integer")
+            },
+            Column {
+                is_unique: true,
+                ..column("email", Class::Text, "text")
+            },
+            Column {
+                is_required: true,
+                ..column("born", Class::Scalar, "date")
+            },
+            Column {
+                is_generated: true,
+                ..column("search", Class::Other, "tsvector")
+            },
+        ],
+        ..Table::default()
+    };
+    let orders = Table {
+        name: name("orders"),
+        root: name("orders"),
+        is_partitioned: true,
+        columns: vec![
+            column("buyer", Class::Text, "text"),
+            Column {
+                is_partition_key: true,
+                ..column("day", Class::Scalar, "date")
+            },
+        ],
+        foreign_keys: vec![ForeignKey {
+            name: "by_email".into(),
+            parent: name("users"),
+            columns: vec![("buyer".into(), "email".into())],
+        }],
+        ..Table::default()
+    };
+    let partition = Table {
+        name: name("orders_2027"),
+        is_partitioned: false,
+        ..orders.clone()
+    };
+    vec![users, orders, partition]
+}
+
+fn plan(text: &str) -> Result<Plan, String> {
+    let rules = Rules::parse("rules.toml", text);
+    (rules.and_then(|rules| Plan::new(&rules, &schema(), None))).map_err(|error| error.to_string())
+}
+
+#[test]
+fn partitions_inherit_rules_and_generated_columns_are_not_read() {
+    let tables = plan(RULES).unwrap().tables;
+    assert!(!tables[0].query.contains("search"));
+    assert!(tables[2].query.contains(r#"holdfast_mask.email("buyer"::text"#));
+    assert!(tables[2].query.contains(r#"FROM ONLY "public"."orders_2027""#));
+}
+
+#[test]
+fn missing_and_wrong_rules_are_refused_with_their_lines() {
+    let (born, email) = (r#"born = { replace = "2000-01-01" }"#, r#"email = "email""#);
+    for (old, new, expected) in [
+        (born, "", "column public.users.born has no rule"),
+        (
+            "[public.orders]",
+            "[public.order]",
+            "table public.orders has no rules",
+        ),
+        (
+            "[public.orders]",
+            "[public.orders_2027]",
+            "line 5: public.orders_2027 is a partition",
+        ),
+        (born, r#"born = "scramble""#, "line 4: unknown variant"),
+        (born, r#"born = "omit""#, "line 4: only"),
+        (
+            born,
+            r#"born = "empty""#,
+            "line 4: public.users.born must not be null",
+        ),
+        (
+            born,
+            r#"born = "phone""#,
+            "line 4: public.users.born has the type date",
+        ),
+        (
+            born,
+            r#"search = "keep""#,
+            "line 4: column public.users.search is generated",
+        ),
+        (
+            email,
+            r#"email = "city""#,
+            "line 3: public.users.email is part of a unique key",
+        ),
+        (
+            email,
+            r#"email = "keep""#,
+            "line 6: public.orders.buyer needs the rule of public.users.email",
+        ),
+        (
+            r#"id = "keep""#,
+            r#"id = "pseudonym""#,
+            "line 2: public.users.id has a sequence",
+        ),
+        (
+            r#"id = "keep""#,
+            r#""*" = "omit""#,
+            "line 6: public.orders.buyer must be empty",
+        ),
+        (
+            r#"day = "keep""#,
+            r#"day = "empty""#,
+            "line 7: public.orders.day is a partition key",
+        ),
+    ] {
+        let error = plan(&RULES.replace(old, new)).err().unwrap_or_default();
+        assert!(error.contains(expected), "{new}: {error}");
+    }
+}
+
+#[test]
+fn an_omitted_table_selects_no_value() {
+    let tables = plan("[public.users]\n'*' = 'omit'\n[public.orders]\nbuyer = 'empty'\nday = 'keep'")
+        .unwrap()
+        .tables;
+    assert!(
+        tables[0]
+            .query
+            .starts_with(r#"SELECT NULL AS "id", NULL AS "email""#)
+    );
+    assert!(tables[0].query.ends_with("LIMIT 0\n"));
+}
+
+#[test]
+fn a_proposal_stops_the_copy_until_it_is_reviewed() {
+    let (text, undecided) = proposal::write(&schema());
+    assert_eq!(undecided, 2, "{text}");
+    assert!(
+        plan(&text)
+            .err()
+            .unwrap()
+            .contains("needs a rule instead of \"review\"")
+    );
+    let reviewed = text
+        .replace(r#"born = "review""#, r#"born = "keep""#)
+        .replace(r#"buyer = "review""#, r#"buyer = "email""#);
+    assert!(plan(&reviewed).is_ok(), "{reviewed}");
+}

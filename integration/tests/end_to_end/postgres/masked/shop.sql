@@ -1,0 +1,25 @@
+-- Every value that must not reach a copy contains "zqmarker".
+CREATE TABLE users (
+    id serial PRIMARY KEY, email varchar(100) NOT NULL UNIQUE, full_name text NOT NULL, badge int UNIQUE, token uuid,
+    note text NOT NULL, plan text CHECK (plan <> 'gold'), profile jsonb,
+    search tsvector GENERATED ALWAYS AS (to_tsvector('simple', full_name)) STORED);
+CREATE TABLE orders (day int, buyer text REFERENCES users (email), badge bigint REFERENCES users (badge), item text)
+    PARTITION BY RANGE (day);
+CREATE TABLE early PARTITION OF orders FOR VALUES FROM (0) TO (10);
+CREATE TABLE late (item text, badge bigint, buyer text, day int);
+ALTER TABLE orders ATTACH PARTITION late DEFAULT;
+CREATE TABLE sessions (id serial PRIMARY KEY, data text);
+INSERT INTO users (email, full_name, badge, token, note, plan, profile)
+    SELECT 'zqmarker' || n || '@mail.test', 'zqmarker ' || n, n * n * n * 1000, gen_random_uuid(), 'zqmarker', 'zqmarker',
+        jsonb_build_object('theme', 'dark', 'phone', 'zqmarker')
+    FROM generate_series(1, 50) n;
+INSERT INTO orders SELECT id % 20, email, badge, E'line\n\\.\n' FROM users;
+INSERT INTO sessions (data) VALUES ('zqmarker');
+CREATE MATERIALIZED VIEW mailing AS SELECT email FROM users;
+SELECT lo_from_bytea(0, 'zqmarker');
+CREATE FOREIGN DATA WRAPPER remote;
+CREATE SERVER billing FOREIGN DATA WRAPPER remote;
+CREATE USER MAPPING FOR PUBLIC SERVER billing OPTIONS (password 'zqmarker');
+ALTER DATABASE shop SET app.secret = 'zqmarker';
+ALTER DATABASE shop SET work_mem = '7MB';
+ANALYZE;
