@@ -42,7 +42,7 @@ const MOVES_MAX: usize = 16_384;
 pub(super) struct Shape {
     pub(super) operation: Operation,
     /// The table through which the loop iterates. The other deletions follow from foreign keys.
-    table: Vec<u8>,
+    pub(super) table: Vec<u8>,
     /// A hash of the above, of whether it is a batch, and of the other tables that it writes.
     kind: u64,
     pub(super) rows: u64,
@@ -61,7 +61,7 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    fn of(commit: &Commit) -> Option<Self> {
+    pub(super) fn of(commit: &Commit) -> Option<Self> {
         if commit.schema_change.is_some() || commit.undo_marker.is_some() {
             return None;
         }
@@ -115,6 +115,11 @@ impl Shape {
             next_pace: None,
             upcoming: Vec::new(),
         })
+    }
+
+    /// Whether both apply the same operation to the same table.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        (self.operation, &self.table) == (other.operation, &other.table)
     }
 
     /// The longest pause that continues a pace.
@@ -390,7 +395,7 @@ impl Burst {
         let distance = next.rows.min(FEW_ROWS) as u16;
         let follows =
             |places: [Place; 2], end: Place| places.iter().any(|place| is_after(*place, end, distance));
-        (next.operation, &next.table) == (self.last.operation, &self.last.table)
+        next.is_like(&self.last)
             && (follows(next.places, self.last.places[1]) || follows(next.origins, self.last.origins[1]))
     }
 

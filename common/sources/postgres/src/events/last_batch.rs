@@ -1,11 +1,13 @@
 //! Collects the smaller transactions that follow a series of batches.
 //!
-//! The scan recognises a short last batch by the places of its rows, which fails if they were moved before the backup. Only
-//! their keys then distinguish it from the application's work, and the undo reads those from its scratch server.
+//! The scan recognises a short last batch by the places of its rows, which fails if they are scattered or were moved before
+//! the backup. A transaction with several rows is then a probable last batch. Only its key distinguishes a single row from
+//! the application's work, and the undo reads that from its scratch server.
 
 use super::{
-    burst::PAUSE_MAX_MS,
+    burst::{PAUSE_MAX_MS, Shape},
     commit::{Commit, FEW_ROWS},
+    steps::Steps,
     versions::Version,
 };
 use holdfast_core::UnixMillis;
@@ -25,12 +27,18 @@ pub struct LastBatch {
     pub rows: BTreeSet<Version>,
     /// The rows that smaller transactions with the same operation changed shortly afterwards, each with the first of those.
     pub followers: BTreeMap<Version, Mark>,
+    /// The next transaction with the same operation on several rows of the same table, if it is prompt and smaller.
+    pub probable: Option<Mark>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Batches {
     last: LastBatch,
     is_deletion: bool,
+    /// The shape of the last selected transaction.
+    shape: Option<Shape>,
+    /// Whether that transaction continues a series, and no other batch has followed it yet.
+    awaits_batch: bool,
     began_at: Option<UnixMillis>,
     pauses: u64,
     /// The time until which another batch may follow.
@@ -39,16 +47,20 @@ pub(super) struct Batches {
 
 impl Batches {
     /// Adds a selected transaction, which changed these rows.
-    pub(super) fn add_selected(&mut self, commit: &Commit, rows: Vec<Version>) {
+    pub(super) fn add_selected(&mut self, commit: &Commit, rows: Vec<Version>, steps: &Steps) {
         self.last = LastBatch::default();
+        let shape = Shape::of(commit).filter(|shape| shape.rows >= FEW_ROWS && !steps.skips(&shape.table));
+        self.awaits_batch = (shape.as_ref().zip(self.shape.as_ref()))
+            .is_some_and(|(shape, previous)| shape.is_like(previous));
+        self.shape = shape;
         let Some(began_at) = self.began_at else {
             self.began_at = Some(commit.at);
             return;
         };
         self.pauses += 1;
+        let pace = commit.at.abs_diff(began_at) / self.pauses;
+        self.deadline = commit.at + (pace * PAUSES_MAX).clamp(WAIT_MIN_MS, PAUSE_MAX_MS);
         if rows.len() as u64 >= FEW_ROWS && commit.schema_change.is_none() {
-            let pace = commit.at.abs_diff(began_at) / self.pauses;
-            self.deadline = commit.at + (pace * PAUSES_MAX).clamp(WAIT_MIN_MS, PAUSE_MAX_MS);
             self.is_deletion = is_deletion(commit);
             self.last.rows.extend(rows);
         }
@@ -56,6 +68,16 @@ impl Batches {
 
     /// Adds a transaction about which the user has not decided.
     pub(super) fn add_other(&mut self, commit: &Commit, rows: Vec<Version>) {
+        if self.awaits_batch
+            && commit.at <= self.deadline
+            && let Some(last) = &self.shape
+            && let Some(next) = Shape::of(commit)
+            && next.is_like(last)
+            && next.rows > 1
+        {
+            self.awaits_batch = false;
+            self.last.probable = (next.rows < last.rows).then_some(commit.mark);
+        }
         if rows.len() < self.last.rows.len()
             && commit.at <= self.deadline
             && commit.schema_change.is_none()
@@ -70,7 +92,7 @@ impl Batches {
     }
 
     pub(super) fn finish(self) -> Option<LastBatch> {
-        (!self.last.followers.is_empty()).then_some(self.last)
+        (self.last.probable.is_some() || !self.last.followers.is_empty()).then_some(self.last)
     }
 }
 
@@ -97,7 +119,7 @@ mod tests {
         let mut batches = Batches::default();
         for block in 0..2_u32 {
             let rows = Vec::from_iter((1..=10).map(|line| (7, block, line)));
-            batches.add_selected(&commit(block.into(), 0), rows);
+            batches.add_selected(&commit(block.into(), 0), rows, &Steps::default());
         }
         batches.add_other(&commit(2, 1), vec![(7, 9, 1)]);
         batches.add_other(&commit(3, 0), vec![(7, 9, 2)]);
@@ -105,5 +127,49 @@ mod tests {
         let last = batches.finish().unwrap();
         assert_eq!(last.rows.first(), Some(&(7, 1, 1)));
         assert_eq!(Vec::from_iter(last.followers.into_keys()), [(7, 9, 2)]);
+    }
+
+    fn update(at: u64, table: &str, rows: u64) -> Commit {
+        let mark = Mark {
+            lsn: Lsn(at),
+            check: 0,
+        };
+        let mut commit = Commit::new(mark, 1, at);
+        let name = format!("shop.public.{table}").into_bytes();
+        let counts = &mut commit.tables.entry(name).or_default().rows;
+        counts.updated = rows;
+        counts.updates = Some([(at, (0, 1)); 2]);
+        commit
+    }
+
+    /// The time of the probable last batch among `others`, after two batches in the table `t`.
+    fn probable_among(others: &[Commit], steps: &Steps) -> Option<u64> {
+        let mut batches = Batches::default();
+        for at in 0..2 {
+            batches.add_selected(&update(at, "t", 100), Vec::new(), steps);
+        }
+        for commit in others {
+            batches.add_other(commit, Vec::new());
+        }
+        Some(batches.finish()?.probable?.lsn.0)
+    }
+
+    #[test]
+    fn a_prompt_change_of_several_rows_in_the_same_table_is_the_probable_last_batch() {
+        let steps = Steps::default();
+        let others = [
+            update(2, "t", 1),
+            update(3, "u", 3),
+            update(4, "t", 3),
+            update(5, "t", 2),
+        ];
+        assert_eq!(probable_among(&others, &steps), Some(4));
+        assert_eq!(probable_among(&others[..2], &steps), None);
+        assert_eq!(probable_among(&others, &Steps::by_row(&["t".to_owned()])), None);
+        assert_eq!(probable_among(&[update(5000, "t", 3)], &steps), None);
+        assert_eq!(
+            probable_among(&[update(2, "t", 5000), update(3, "t", 3)], &steps),
+            None
+        );
     }
 }

@@ -65,12 +65,14 @@ impl Steps {
         self.finished.len() >= STEPS_MAX || self.foreign_count > FOREIGN_MAX
     }
 
+    /// Whether the undo ignores the rows of the table with this qualified name.
+    pub(super) fn skips(&self, name: &[u8]) -> bool {
+        self.skipped.iter().any(|skipped| is_named(name, skipped))
+    }
+
     /// The compared tables that a transaction changed, and its versions in them.
     fn effect<'c>(&self, commit: &'c Commit) -> (Vec<&'c Vec<u8>>, Option<Versions>) {
-        let compared = commit
-            .tables
-            .iter()
-            .filter(|(name, _)| !self.skipped.iter().any(|skipped| is_named(name, skipped)));
+        let compared = commit.tables.iter().filter(|(name, _)| !self.skips(name));
         let (names, tables): (Vec<_>, Vec<&TableChange>) = compared.unzip();
         let files = tables
             .iter()

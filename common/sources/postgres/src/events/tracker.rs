@@ -143,7 +143,7 @@ impl Tracker {
         if !is_elsewhere {
             let changed = self.later.observe(commit, is_selected, group);
             if is_selected {
-                self.batches.add_selected(commit, changed);
+                self.batches.add_selected(commit, changed, &self.members.steps);
             } else if !is_undone && !self.selection.excluded.contains(&commit.mark) {
                 self.batches.add_other(commit, changed);
             }

@@ -310,3 +310,43 @@ fn a_last_batch_whose_only_row_moved_before_the_backup_needs_a_decision() {
     let _ = shop.undo(event, &["--yes", "--include", last]).ok();
     assert_eq!(shop.sql("SELECT DISTINCT price FROM users"), "1");
 }
+
+/// Runs three batches, and asserts that the undo of the first two asks for the third.
+fn assert_asks_for_last_batch(shop: &Shop, batches: [&str; 3]) {
+    let rows = shop.rows(&["users"]);
+    shop.sql(&batches.map(|batch| format!("BEGIN; {batch}; COMMIT;")).concat());
+    let items = shop.events(&["--all"]);
+    let event = items[0]["id"].as_str().unwrap();
+    let last = items[2]["id"].as_str().unwrap();
+    assert_stops(shop, event, &format!("--include {last}"));
+    let _ = shop.undo(event, &["--yes", "--include", last]).ok();
+    assert!(shop.rows(&["users"]) == rows);
+}
+
+#[test]
+fn a_last_batch_with_scattered_keys_needs_a_decision() {
+    assert_asks_for_last_batch(
+        &Shop::start(USERS),
+        [
+            "DELETE FROM users WHERE id <= 1000",
+            "DELETE FROM users WHERE id BETWEEN 1001 AND 2000",
+            "DELETE FROM users WHERE id IN (2500, 2700, 2900)",
+        ],
+    );
+}
+
+#[test]
+fn a_last_batch_of_one_row_with_a_key_of_a_domain_needs_a_decision() {
+    let shop = Shop::start(&format!(
+        "CREATE DOMAIN user_id AS int; {} UPDATE users SET name = 'Moved' WHERE id = 2001",
+        USERS.replace("id int", "id user_id")
+    ));
+    assert_asks_for_last_batch(
+        &shop,
+        [
+            "UPDATE users SET price = 0 WHERE id <= 1000",
+            "UPDATE users SET price = 0 WHERE id BETWEEN 1001 AND 2000",
+            "UPDATE users SET price = 0 WHERE id = 2001",
+        ],
+    );
+}

@@ -109,6 +109,7 @@ impl Prepared {
             .iter()
             .map(|(row, mark)| (*row, found.id_of(*mark)));
         let followers = BTreeMap::from_iter(followers);
+        let probable = last_batch.probable.map(|mark| found.id_of(mark));
         let (incident, backup) = (found.selected.incident, found.backup);
         let database = incident
             .database
@@ -181,10 +182,16 @@ impl Prepared {
         let undo = Undo::capture(request)
             .await
             .map_err(|error| advice.add_to(Fault::from(error)))?;
-        if let Some(id) = undo.next_batch.iter().find_map(|row| followers.get(row)) {
+        let adjacent = undo.next_batch.iter().find_map(|row| followers.get(row));
+        if let Some(id) = adjacent.or(probable.as_ref()) {
+            let evidence = if adjacent.is_some() {
+                "changed the row that follows the incident's batches"
+            } else {
+                "changed several rows of the same table directly after the incident's batches"
+            };
             let message = format!(
-                "transaction {id} changed the row that follows the incident's batches, so it is probably the last \
-                 batch; if it is the application's, add --exclude {id}"
+                "transaction {id} {evidence}, so it is probably the last batch; if it is the application's, add \
+                 --exclude {id}"
             );
             let fault = Fault::new(ErrorKind::Unsupported, message);
             return Err(advice.about_decision(fault, order, &["--include".to_owned(), id.to_string()]));
