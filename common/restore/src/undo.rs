@@ -35,7 +35,7 @@ pub fn log_phase(phase: &str, started: Instant) {
     tracing::debug!(target: "holdfast::phase", phase, elapsed_ms);
 }
 
-/// The usual name of the file that lists the conflicts of an event's undo.
-pub fn conflicts_name(event: impl std::fmt::Display) -> String {
-    format!("undo-{event}.jsonl")
+/// The usual name of the file that lists the conflicts of an undo. `label` is its event or, on an agent, the file's hash.
+pub fn conflicts_name(label: impl std::fmt::Display) -> String {
+    format!("undo-{label}.jsonl")
 }

@@ -25,13 +25,15 @@ use holdfast_proto::v1::{CheckFinding, JobResult};
 use holdfast_restore::{
     Journal, Snapshot, StreamReader,
     client::Events,
-    events::{Filter, Findings, HISTORY_MS, Query, findings::finished_at},
+    events::{Filter, Findings, HISTORY_MS, Query, Undos, findings::finished_at},
     undo::{
         conflicts_name,
         driver::{Backups, History, Request},
     },
 };
 use std::{
+    fs::File,
+    io::BufReader,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -99,6 +101,16 @@ pub(crate) fn scratch_root(config: &Config) -> PathBuf {
 fn replace_link(file: &Path, link: &Path) -> Result<()> {
     remove_file(link)?;
     std::fs::hard_link(file, link).map_err(fault::io_at("create", link))
+}
+
+/// Gives a conflicts file the name that `events` and the console advise. They know only its hash, from the undo's marker.
+async fn link_for_retry(file: PathBuf) -> Result<()> {
+    blocking(move || {
+        let hash = File::open(&file).map(BufReader::new).and_then(Undos::hash_of);
+        let hash = hash.map_err(fault::io_at("read", &file))?;
+        replace_link(&file, &file.with_file_name(conflicts_name(hash)))
+    })
+    .await
 }
 
 impl<'j> Job<'j> {
@@ -191,7 +203,6 @@ impl<'j> Job<'j> {
                 .to_string();
         }
         let mut conflicts = dir.join(format!("conflicts-{id}.jsonl"));
-        let for_retry = order.events.first().map(|event| dir.join(conflicts_name(event)));
         let root = scratch_root(&self.context.config);
         let scratch = blocking(move || Scratch::make(&root, id)).await?;
         let result = self
@@ -207,10 +218,9 @@ impl<'j> Job<'j> {
                 let last = dir.join("conflicts.jsonl");
                 replace_link(&conflicts, &last)?;
                 remove_file(&std::mem::replace(&mut conflicts, last))?;
-            } else if let Some(link) = for_retry.filter(|_| report.outcome.conflicts() > 0)
-                && let Err(fault) = replace_link(&conflicts, &link)
+            } else if report.outcome.conflicts() > 0
+                && let Err(fault) = link_for_retry(conflicts.clone()).await
             {
-                // `events` and the console advise this name, because they do not know the job.
                 report.outcome.notes.push(fault.message);
             }
             report.conflicts_file = Some(conflicts.display().to_string());

@@ -1,6 +1,6 @@
 //! `events`: lists likely accidents.
 
-use super::{connect, logs::parse_time_or_age, undo::file_to_retry};
+use super::{connect, logs::parse_time_or_age, undo::files_to_retry};
 use crate::{
     cli::EventsArgs,
     output::{self, Format, Row, count_of},
@@ -360,18 +360,25 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
         let into = if row.needs_url() { " --into URL" } else { "" };
         let undo = |row: &EventRow| format!("holdfastctl undo {source} {}{into}", row.id);
-        if let Some(file) = file_to_retry(row.id, &row.conflicts) {
-            // The file is on the machine that did the work.
-            let into = if Path::new(&file).exists() {
-                " --into URL"
-            } else {
-                into
-            };
+        let files = files_to_retry(row.id, &row.conflicts);
+        if !files.is_empty() {
             message!(
                 "note: an undo skipped conflicts, so resolve them first; if it ran with --into and wrote them to \
-                 another file, repeat that command with --retry FILE; if several undos did, retry the file of each"
+                 another file, repeat that command with --retry FILE"
             );
-            message!("next: holdfastctl undo {source} {} --retry {file}{into}", row.id);
+            for (index, file) in files.iter().enumerate() {
+                let label = if index == 0 { "next" } else { "then" };
+                // The file is on the machine that did the work.
+                let into = if Path::new(file).exists() {
+                    " --into URL"
+                } else {
+                    into
+                };
+                message!(
+                    "{label}: holdfastctl undo {source} {} --retry {file}{into}",
+                    row.id
+                );
+            }
             message!("or: {restore} --to DIR");
             return Ok(());
         }

@@ -261,18 +261,28 @@ fn default_names(event: String) -> impl Iterator<Item = String> {
     })
 }
 
-/// The value for `--retry`, if conflicts files with these hashes remain. It is such a file in the working directory, or
-/// else the name on an agent.
-pub(crate) fn file_to_retry(event: EventId, hashes: &[String]) -> Option<String> {
-    if hashes.is_empty() {
-        return None;
+/// The values for `--retry`, one for each of the remaining conflicts files with these hashes. Each is such a file in the
+/// working directory, or else its name on an agent.
+pub(crate) fn files_to_retry(event: EventId, hashes: &[String]) -> Vec<String> {
+    let mut missing = hashes.to_vec();
+    let mut files = Vec::new();
+    for name in default_names(event.to_string()) {
+        if missing.is_empty() {
+            break;
+        }
+        if let Ok(hash) = File::open(&name).map(BufReader::new).and_then(Undos::hash_of)
+            && missing.contains(&hash)
+        {
+            missing.retain(|other| *other != hash);
+            files.push(name);
+        }
     }
-    let is_remaining = |name: &String| {
-        let hash = File::open(name).map(BufReader::new).and_then(Undos::hash_of);
-        hash.is_ok_and(|hash| hashes.contains(&hash))
-    };
-    let found = default_names(event.to_string()).find(is_remaining);
-    Some(found.unwrap_or_else(|| conflicts_name(event)))
+    // An undo that saved no file has an empty hash.
+    files.extend(missing.iter().filter(|hash| !hash.is_empty()).map(conflicts_name));
+    if files.is_empty() && !hashes.is_empty() {
+        files.push(conflicts_name(event));
+    }
+    files
 }
 
 /// Chooses an unused path for the conflicts. An earlier file may be the only record of the values that it lists.

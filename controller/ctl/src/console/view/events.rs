@@ -3,7 +3,7 @@
 use super::format;
 use crate::{
     cluster::Cluster,
-    commands::{events::EventRow, undo::file_to_retry},
+    commands::{events::EventRow, undo::files_to_retry},
 };
 use holdfast_core::{Result, SourceRef, UnixMillis, fault::internal};
 use holdfast_job::event::EventId;
@@ -94,7 +94,7 @@ pub(in crate::console) async fn search(
         },
         at: row.millis,
         is_undoable: row.is_undoable() && !row.needs_url(),
-        retry: file_to_retry(row.id, &row.conflicts),
+        retry: files_to_retry(row.id, &row.conflicts).into_iter().next(),
         is_recoverable: row.is_recoverable(),
         lines: row.lines(),
     });

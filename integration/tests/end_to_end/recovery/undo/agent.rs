@@ -134,3 +134,43 @@ fn the_agent_needs_permission_and_approval_and_reveals_no_rows() {
     allow_undo(cluster, SOURCE, &["--revoke"]);
     let _ = undo(&["--dry-run"]).expect_code(code(Denied));
 }
+
+#[test]
+fn the_advised_retries_finish_two_undos_with_conflicts() {
+    let mut shop = Shop::start(
+        "CREATE TABLE users (id int PRIMARY KEY, name text);
+         INSERT INTO users SELECT n, 'old' FROM generate_series(1, 2000) n; ANALYZE users",
+    );
+    let scratch = shop.world.path("scratch");
+    shop.world
+        .reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
+    let intact = shop.rows(&["users"]);
+    shop.sql(
+        "BEGIN; DELETE FROM users WHERE id > 1000; COMMIT;
+        BEGIN; DELETE FROM users; COMMIT",
+    );
+    let items = shop.events(&[]);
+    let event = items[0]["id"].as_str().unwrap();
+    let second = items[1]["id"].as_str().unwrap();
+    shop.sql("INSERT INTO users VALUES (1, 'later'), (2000, 'later')");
+    let cluster = &shop.world.cluster;
+    allow_undo(cluster, SOURCE, &[]);
+    let undo = ["undo", SOURCE, event, "--yes", "--skip-conflicts"];
+    let _ = cluster.ctl(undo.into_iter().chain(["--exclude", second])).ok();
+    shop.world.archive_all();
+    let _ = cluster.ctl(undo).ok();
+    shop.sql("DELETE FROM users WHERE name = 'later'");
+    shop.world.archive_all();
+
+    let advice = cluster.ctl(["events", SOURCE]).ok().stderr;
+    let commands = Vec::from_iter(advice.lines().filter_map(|line| {
+        line.strip_prefix("next: holdfastctl ")
+            .or_else(|| line.strip_prefix("then: holdfastctl "))
+    }));
+    assert_eq!(commands.len(), 2, "{advice}");
+    for command in commands {
+        let _ = cluster.ctl(command.split(' ').chain(["--yes"])).ok();
+    }
+    assert!(shop.rows(&["users"]) == intact);
+    assert!(shop.events(&[])[0]["undone_at"].is_string());
+}
