@@ -1,6 +1,8 @@
 //! Reads WAL from the start of a backup, follows each transaction, and reports accidents when they commit.
 
 mod commits;
+#[cfg(test)]
+mod tests;
 
 use super::{
     accident::{Accident, Summary},
@@ -268,10 +270,28 @@ impl State {
         self.catalog.memory()
             + (self.counts.len() + self.drop_starts.len() + self.small_tables.len()) * COUNT_MEMORY
             + (self.changes.len() + self.open_undos.len() + self.written.len()) * CHANGE_MEMORY
+            + self.written.values().map(Written::memory).sum::<usize>()
     }
 
     fn check_memory(&mut self) {
-        if self.memory() > MEMORY_MAX {
+        self.limit_memory(MEMORY_MAX);
+    }
+
+    /// Forgets the row changes of open transactions, the largest first. Ends the scan if that does not suffice.
+    fn limit_memory(&mut self, limit: usize) {
+        let mut memory = self.memory();
+        if memory <= limit {
+            return;
+        }
+        let mut largest = Vec::from_iter(self.written.values_mut());
+        largest.sort_by_key(|written| written.memory());
+        while memory > limit
+            && let Some(written) = largest.pop()
+        {
+            memory -= written.memory();
+            written.add(None);
+        }
+        if memory > limit {
             self.end = Some(ScanEnd::OutOfMemory);
         }
     }

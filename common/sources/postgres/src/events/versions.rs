@@ -42,6 +42,11 @@ impl Written {
         }
     }
 
+    /// The memory that the changes occupy, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.changes.capacity() * size_of::<RowChange>()
+    }
+
     pub(super) fn merge(&mut self, other: &Self) {
         self.blocks.merge(&other.blocks);
         self.add((!other.is_incomplete).then_some(&other.changes));
