@@ -123,14 +123,16 @@ impl FollowerContext {
                 .as_ref()
                 .is_none_or(|last| last.observed_at <= node.observed_at)
         {
-            // A standby is most likely to be promoted while its primary is down, so it still counts then.
-            if node.role != holdfast_proto::node_role::DOWN {
-                self.state
-                    .followers
-                    .set_standbys(self.source.clone(), node.standbys.clone());
-            }
+            let is_up = node.role != holdfast_proto::node_role::DOWN;
+            self.report_standbys(is_up.then(|| node.standbys.clone()));
             *last = Some(node);
         }
+    }
+
+    /// Reports the standbys or replicas of the source's server, for the inventory of each later backup of this host.
+    /// `None` means that they are unknown.
+    pub fn report_standbys(&self, standbys: Option<Vec<String>>) {
+        self.state.followers.set_standbys(&self.source, standbys);
     }
 
     /// The state of the source's server that was last reported.

@@ -31,7 +31,32 @@ impl Published {
         self.standbys.lock().clone()
     }
 
-    pub fn set_standbys(&self, source: SourceRef, standbys: Vec<String>) {
-        self.standbys.lock().insert(source, standbys);
+    /// If they are unknown, the earlier ones still count: a standby is most likely to be promoted while its primary is
+    /// down.
+    pub fn set_standbys(&self, source: &SourceRef, standbys: Option<Vec<String>>) {
+        if let Some(standbys) = standbys {
+            self.standbys.lock().insert(source.clone(), standbys);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standbys_count_until_the_server_reports_others() {
+        let published = Published::default();
+        let source: SourceRef = "app1/redis".parse().unwrap();
+        published.set_standbys(&source, None);
+        assert!(published.standbys().is_empty());
+
+        published.set_standbys(&source, Some(vec!["10.0.0.2:6379".into()]));
+        published.set_standbys(&source, None);
+        published.remove(&source);
+        assert_eq!(published.standbys()[&source], ["10.0.0.2:6379"]);
+
+        published.set_standbys(&source, Some(Vec::new()));
+        assert!(published.standbys()[&source].is_empty());
     }
 }

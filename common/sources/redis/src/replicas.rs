@@ -16,6 +16,11 @@ pub fn list(client: &Client, topology: &Topology) -> Option<Vec<String>> {
     merge(states)
 }
 
+/// The replicas in one server's reply to `INFO`, in the form of [`list`].
+pub fn of(info: &Info) -> Option<Vec<String>> {
+    merge([Some(info.clone())])
+}
+
 /// Merges the primaries' replies to `INFO`, where `None` is a failed query.
 fn merge(states: impl IntoIterator<Item = Option<Info>>) -> Option<Vec<String>> {
     let mut addresses = BTreeSet::new();
@@ -72,6 +77,14 @@ mod tests {
     fn the_links_of_agents_are_not_replicas() {
         let links = ["ip=::1,port=0,state=online", "ip=::1,port=65536,state=online"];
         assert_eq!(merge([Some(info("master", &links))]), Some(Vec::new()));
+    }
+
+    #[test]
+    fn a_followed_server_reveals_a_replica_that_is_attached_later() {
+        let link = "ip=127.0.0.1,port=0,state=online";
+        assert_eq!(of(&info("master", &[link])), Some(Vec::new()));
+        assert_eq!(of(&info("master", &[link, REPLICA])).unwrap(), ["10.0.0.2:6379"]);
+        assert_eq!(of(&info("slave", &[link])), None);
     }
 
     #[test]

@@ -35,6 +35,7 @@ use holdfast_redis::{
     history::History,
     link::{self, Link},
     replay::{HEARTBEAT_DELAY_MAX, HEARTBEAT_DISTANCE_MAX},
+    replicas,
     splitter::Splitter,
     upstream::{self, Monitor, Sample, Upstream},
 };
@@ -251,7 +252,7 @@ impl FollowerRun<'_> {
             has_wrong_date: self.has_wrong_date,
         });
         let backoff = (self.history.as_ref()).map_or(0, |history| history.backoff(self.writer.now()));
-        let dir = self.context.dir.clone();
+        let context = self.context.clone();
         blocking(move || {
             let client = Client::new(&instance, cancel)?;
             Ok(connect::attach_blocking(
@@ -259,7 +260,7 @@ impl FollowerRun<'_> {
                 read_from,
                 end.as_ref(),
                 backoff > 0,
-                &dir,
+                &context,
             )?)
         })
         .await
@@ -413,6 +414,7 @@ impl FollowerRun<'_> {
                     watch.progressed_at = Instant::now();
                 }
                 Some(Event::Sampled(sample, time, instant)) => {
+                    self.context.report_standbys(replicas::of(&sample.info));
                     if let Some(reason) = watch.reason_to_detach(&sample, self.offset) {
                         return Ok(RedisError::new(ErrorKind::Unavailable, reason));
                     }

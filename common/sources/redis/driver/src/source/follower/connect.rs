@@ -2,6 +2,7 @@
 
 use super::{Attached, NewStream, StreamEnd, selection};
 use holdfast_core::ErrorKind;
+use holdfast_engine::follow::FollowerContext;
 use holdfast_redis::{
     Client, ReadFrom, RedisError,
     guard::{LinkGuard, Payload},
@@ -17,10 +18,10 @@ pub(super) fn attach_blocking(
     read_from: ReadFrom,
     end: Option<&StreamEnd>,
     is_backing_off: bool,
-    dir: &std::path::Path,
+    context: &FollowerContext,
 ) -> Result<Attached, RedisError> {
     let unavailable = |message: String| RedisError::new(ErrorKind::Unavailable, message);
-    let mut upstream = selection::select_server(&client, read_from, end, dir)?;
+    let mut upstream = selection::select_server(&client, read_from, end, context)?;
     let payload = if upstream::requires_replicas(&upstream.info) {
         Payload::CountedCommands
     } else {
