@@ -123,11 +123,18 @@ pub fn differences(
     let acceptable = (surroundings(lost, new, usize::MAX).into_iter())
         .chain(firewall_rules(lost, new))
         .chain(accounts(lost, new));
-    let mut found = Vec::from_iter(acceptable.map(|difference| difference.decided(decisions)));
+    // No decision replaces the comparison of the units and ports, so the new host's must be readable.
+    let decide = |difference: Difference| match difference.aspect {
+        Aspect::Services => difference,
+        _ => difference.decided(decisions),
+    };
+    let mut found = Vec::from_iter(acceptable.map(decide));
     if !lost.unread.contains(&Aspect::Services) && !new.unread.contains(&Aspect::Services) {
         found.extend(units(lost, new, decisions, is_restored));
         found.extend(listeners(lost, new));
         found.extend(host_names(lost, new));
+        found.extend(failed_jobs(lost, new));
+        found.extend(temporary_paths(lost, new));
     }
     found.extend(notes(lost, new));
     found.sort_by_key(|difference| (difference.severity, difference.aspect));
@@ -466,6 +473,34 @@ fn host_names(lost: &Inventory, new: &Inventory) -> Option<Difference> {
     );
     (!missing.is_empty())
         .then(|| Difference::problem(Aspect::Services, text, "add them with the new host's address"))
+}
+
+/// The administrator's units that run once at each boot, and have failed only on the new host.
+fn failed_jobs(lost: &Inventory, new: &Inventory) -> Vec<Difference> {
+    let is_job = |name: &&String| {
+        lost.units.enabled.contains(*name)
+            && !lost.units.active.contains_key(*name)
+            && lost.files.iter().any(|file| file.path.ends_with(name.as_str()))
+    };
+    let describe = |name: &String| {
+        let word = words([name]);
+        let remedy = format!("see `journalctl -u {word}` there, and run: systemctl start {word}");
+        Difference::problem(Aspect::Services, format!("{name} has failed"), remedy)
+    };
+    let failed = new.units.failed.difference(&lost.units.failed);
+    failed.filter(is_job).map(describe).collect()
+}
+
+fn temporary_paths(lost: &Inventory, new: &Inventory) -> Option<Difference> {
+    let mut missing = Vec::new();
+    for (path, existed) in &lost.environment.temporary_paths {
+        if *existed && new.environment.temporary_paths.get(path) == Some(&false) {
+            missing.push(path);
+        }
+    }
+    let text = format!("these paths of /etc/tmpfiles.d are missing: {}", list(&missing));
+    let remedy = "run there, and correct its errors: systemd-tmpfiles --create";
+    (!missing.is_empty()).then(|| Difference::problem(Aspect::Services, text, remedy))
 }
 
 fn notes(lost: &Inventory, new: &Inventory) -> Vec<Difference> {

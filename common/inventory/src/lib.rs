@@ -58,7 +58,7 @@ pub struct Inventory {
     pub agent: AgentSettings,
     /// The standbys or replicas of the snapshot's own server. `None` if they are unknown, or if it has no server.
     pub replicas: Option<Vec<String>>,
-    /// The connected standbys of the host's streamed servers, by the name of the source.
+    /// The connected standbys or replicas of the host's followed servers, by the name of the source.
     pub standbys: BTreeMap<String, Vec<String>>,
 }
 
@@ -119,6 +119,7 @@ pub struct Units {
     pub masked: BTreeSet<String>,
     /// The units that stay active, as opposed to jobs and to services that start on demand.
     pub active: BTreeMap<String, ActiveUnit>,
+    pub failed: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,6 +160,8 @@ pub struct Environment {
     pub host_names: BTreeMap<String, String>,
     /// The directories in `/var/log`, by name.
     pub log_dirs: BTreeMap<String, Directory>,
+    /// The paths that the entries in `/etc/tmpfiles.d` create, each with whether it exists.
+    pub temporary_paths: BTreeMap<String, bool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

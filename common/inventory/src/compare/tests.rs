@@ -83,6 +83,55 @@ fn a_stopped_application_or_a_wider_port_cannot_be_accepted() {
     );
 }
 
+/// The texts of the problems that remain if every aspect is accepted.
+fn problems(lost: &Inventory, new: &Inventory) -> Vec<String> {
+    let mut found = differences(lost, new, &accepting(&Aspect::ALL), &|_| true);
+    found.retain(|found| found.severity == Severity::Problem);
+    found.into_iter().map(|found| found.text).collect()
+}
+
+#[test]
+fn unreadable_services_of_the_new_host_cannot_be_accepted() {
+    let mut new = host();
+    new.unread.insert(Aspect::Services);
+    assert_eq!(
+        problems(&host(), &new),
+        ["the new host's services could not be read"]
+    );
+    assert!(problems(&new, &new).is_empty());
+}
+
+#[test]
+fn a_path_of_tmpfiles_must_exist_if_it_did_on_the_lost_host() {
+    let mut lost = host();
+    lost.environment.temporary_paths = [("/run/shop".into(), true), ("/run/old".into(), false)].into();
+    let mut new = lost.clone();
+    new.environment.temporary_paths.insert("/run/own".into(), false);
+    assert!(problems(&lost, &new).is_empty());
+    new.environment.temporary_paths.insert("/run/shop".into(), false);
+    assert_eq!(
+        problems(&lost, &new),
+        ["these paths of /etc/tmpfiles.d are missing: /run/shop"]
+    );
+}
+
+#[test]
+fn a_boot_job_must_not_fail_unless_it_did_on_the_lost_host() {
+    let mut lost = host();
+    lost.units.enabled.insert("warm.service".into());
+    lost.files.push(crate::File {
+        path: "/etc/systemd/system/warm.service".into(),
+        mode: 0o644,
+        user: "root".into(),
+        group: "root".into(),
+        content: crate::Content::Text(String::new()),
+    });
+    let mut new = lost.clone();
+    new.units.failed = ["warm.service".into(), "own.service".into()].into();
+    assert_eq!(problems(&lost, &new), ["warm.service has failed"]);
+    assert!(problems(&new, &new).is_empty());
+}
+
 #[test]
 fn a_standby_counts_if_any_later_backup_of_the_host_has_seen_it() {
     let mut own = host();

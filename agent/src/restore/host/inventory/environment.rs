@@ -1,6 +1,6 @@
-//! Reads what applications expect of their host: its time zone, its names for other hosts, and their log directories.
+//! Reads what applications expect of their host: its time zone, its names for other hosts, and their directories.
 
-use super::files::entries;
+use super::files::{TMPFILES_DIR, entries};
 use holdfast_core::{Accounts, Result, fault};
 use holdfast_engine::detect::small_text;
 use holdfast_inventory::{Directory, Environment};
@@ -11,6 +11,10 @@ pub(in crate::restore::host) const TIME_ZONE_LINK: &str = "/etc/localtime";
 pub(in crate::restore::host) const LOG_DIR: &str = "/var/log";
 /// A longer file is a list of blocked names.
 const HOST_NAMES_MAX: usize = 1000;
+/// Maximum number of recorded paths of `systemd-tmpfiles`.
+const TEMPORARY_PATHS_MAX: usize = 200;
+/// The types of the entries for which `systemd-tmpfiles --create` must create a path.
+const CREATING_TYPES: [&str; 11] = ["d", "D", "v", "q", "Q", "f", "f+", "p", "p+", "L", "L+"];
 
 pub(in crate::restore::host) fn read() -> Result<Environment> {
     let accounts = |file| Accounts::read(file).map_err(fault::io_at("read", Path::new(file)));
@@ -41,7 +45,29 @@ pub(in crate::restore::host) fn read() -> Result<Environment> {
             .and_then(|link| Some(link.split_once("zoneinfo/")?.1.to_owned())),
         host_names: host_names(&small_text(HOSTS_FILE), &own_name),
         log_dirs,
+        temporary_paths: temporary_paths(Path::new(TMPFILES_DIR)),
     })
+}
+
+/// The paths that the files in `dir` tell `systemd-tmpfiles` to create, each with whether it exists.
+fn temporary_paths(dir: &Path) -> BTreeMap<String, bool> {
+    let mut paths = BTreeMap::new();
+    for file in entries(dir) {
+        let is_read = file.extension().is_some_and(|suffix| suffix == "conf");
+        let Some(file) = file.to_str().filter(|_| is_read) else {
+            continue;
+        };
+        for line in small_text(file).lines() {
+            let mut words = line.split_whitespace();
+            if words.next().is_some_and(|word| CREATING_TYPES.contains(&word))
+                && let Some(path) = words.next().filter(|path| path.starts_with('/'))
+                && paths.len() < TEMPORARY_PATHS_MAX
+            {
+                paths.insert(path.to_owned(), Path::new(path).symlink_metadata().is_ok());
+            }
+        }
+    }
+    paths
 }
 
 /// The address of each name, without the host's own names and those that every host has.
@@ -66,6 +92,20 @@ fn host_names(file: &str, own_name: &str) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_paths_that_tmpfiles_must_create_are_recorded() {
+        let dir = tempfile::tempdir().unwrap();
+        let present = dir.path().display().to_string();
+        let absent = format!("{present}/absent");
+        let text = format!("d {present} 0750 shop shop\nL+ {absent}\nr {present}/old\n#d {present}/off\n");
+        std::fs::write(dir.path().join("shop.conf"), text).unwrap();
+        std::fs::write(dir.path().join("shop.conf.bak"), format!("d {present}/other\n")).unwrap();
+        assert_eq!(
+            temporary_paths(dir.path()),
+            BTreeMap::from([(present, true), (absent, false)])
+        );
+    }
 
     #[test]
     fn only_the_names_of_other_hosts_are_recorded() {

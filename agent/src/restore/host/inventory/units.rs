@@ -94,10 +94,22 @@ pub(in crate::restore::host) fn read() -> Result<(Units, Table)> {
         }
         units.installed.extend(name_of(&path));
     }
-    let states = "--state=active,activating,reloading,deactivating";
+    let states = "--state=active,activating,reloading,deactivating,failed";
     let listing = systemctl(&["list-units", states, "--plain", "--full", "--no-legend"])?;
-    let names = listing.lines().filter_map(|line| line.split_whitespace().next());
-    let properties = show(names.filter(|name| is_recorded(name)))?;
+    let mut names = Vec::new();
+    for line in listing.lines() {
+        // The columns are the name, the load state and the active state.
+        let mut columns = line.split_whitespace();
+        let Some(name) = columns.next().filter(|name| is_recorded(name)) else {
+            continue;
+        };
+        if columns.nth(1) == Some("failed") {
+            units.failed.insert(name.to_owned());
+        } else {
+            names.push(name);
+        }
+    }
+    let properties = show(names)?;
     for (name, unit) in &properties {
         let lasting = unit.as_lasting(units.enabled.contains(name));
         units.active.extend(lasting.map(|unit| (name.clone(), unit)));

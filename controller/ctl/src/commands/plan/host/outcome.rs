@@ -61,7 +61,7 @@ pub(super) async fn differences(
             && let Some(source) = latest.first().map(|root| root.clear.source.clone())
         {
             latest = roots(cluster, vec![back_up(cluster, source).await?]).await?;
-            // The present state of the units replaces the result of their start.
+            // The comparison of the units, ports, firewall and temporary paths replaces the result of their start.
             if !lost.unread.contains(&Aspect::Services) {
                 step_severity = Severity::Note;
             }
