@@ -195,7 +195,7 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
     let problem = |problem: &Problem| convert!(problem, Problem => v1::Problem { path, reason });
     convert!(snapshot, Snapshot { .. } => v1::Snapshot {
         id, vault, sequence, root_hash, root_len, started_at, finished_at, partial, deleted_at, undo_until,
-        hold, hold_until, policy, job, unused_excludes, is_assessed;
+        hold, hold_until, policy, label, job, unused_excludes, is_assessed;
         source: Some(wire_ref(&snapshot.source)),
         // A backup counts at least its root directories, so all-zero statistics mean that the snapshot was imported
         // from the store. Only its agent knew the real statistics.

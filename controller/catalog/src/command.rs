@@ -10,6 +10,7 @@
 
 mod merge;
 mod reply;
+mod retry;
 
 use crate::{
     access::AccessChange,
@@ -341,6 +342,8 @@ pub enum Command {
         work: JobWork,
         source: SourceRef,
         agent: Name,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        label: Option<Name>,
     },
     /// Moves a backup that is not running to another of its source's agents.
     MoveJob { job: JobId, attempt: u32, agent: Name },
@@ -556,45 +559,4 @@ pub enum Command {
         source: SourceRef,
         gaps: crate::stream_gaps::StreamGaps,
     },
-}
-
-impl Command {
-    /// Returns the command without the values that the serving node generates for each attempt, so that retries compare
-    /// equal.
-    #[must_use]
-    pub fn client_part(&self) -> Self {
-        match self.clone() {
-            Self::CreateJob {
-                work, source, agent, ..
-            } => Self::CreateJob {
-                job: JobId([0; 16]),
-                // The node selects a connected agent for a backup, and may select a different one on a retry.
-                agent: match work {
-                    JobWork::Backup => source.agent.clone(),
-                    _ => agent,
-                },
-                work,
-                source,
-            },
-            // The node obtains the marks of the lost spools by asking the agent, so they may differ on a retry.
-            Self::GiveUpTails { source, agent, .. } => Self::GiveUpTails {
-                source,
-                agent,
-                marks: Vec::new(),
-            },
-            // The node computes the default date from its current time.
-            Self::DeleteAgent {
-                agent,
-                is_chosen: false,
-                ..
-            } => Self::DeleteAgent {
-                agent,
-                keep_until: 0,
-                is_chosen: false,
-            },
-            Self::Recovery(change) => Self::Recovery(change.client_part()),
-            Self::Access(change) => Self::Access(change.client_part()),
-            other => other,
-        }
-    }
 }

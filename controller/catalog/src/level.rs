@@ -31,7 +31,7 @@ pub const OLDEST_SERVED: u8 = 16;
 pub const LOSSES: u8 = 17;
 /// Adds the jobs of undos and the codes of findings, and audits the outcomes of jobs and the changed values of settings.
 /// A withdrawn source stays withdrawn when it is paused. A registration can add streaming to an existing source. Sources of
-/// other kinds than PostgreSQL gain members, and a member can be declared a test.
+/// other kinds than PostgreSQL gain members, and a member can be declared a test. A manual backup can have a label.
 pub const OUTCOMES: u8 = 18;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
@@ -65,6 +65,7 @@ pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Ref
             work: JobWork::Undo(_),
             ..
         }
+        | Command::CreateJob { label: Some(_), .. }
         | Command::Audit(AuditChange::LocalOutcome { .. }) => OUTCOMES,
         Command::Registration(RegistrationChange::Member(change))
             if matches!(change.action, MemberAction::SetTest(_) | MemberAction::Observe(_))

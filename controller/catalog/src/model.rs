@@ -394,6 +394,9 @@ pub struct Job {
     pub session: Option<SessionId>,
     /// The requester, in the format of audit records.
     pub requested_by: String,
+    /// The label that the snapshot of a manual backup will have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<Name>,
     /// W3C traceparent of the request; may be empty.
     pub trace: String,
 }

@@ -209,6 +209,7 @@ pub fn create_job(n: u8) -> Command {
         work: JobWork::Backup,
         source: source(),
         agent: name("web1"),
+        label: None,
     }
 }
 

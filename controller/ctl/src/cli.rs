@@ -480,6 +480,9 @@ pub(crate) struct DiffArgs {
     /// Also show the changed lines of text files. Values that look like secrets are hidden.
     #[arg(long, conflicts_with = "file")]
     pub(crate) text: bool,
+    /// Show only the 50 files and directories whose size changed most, largest first.
+    #[arg(long, conflicts_with_all = ["file", "text"])]
+    pub(crate) sizes: bool,
     /// With --text: hide nothing.
     #[arg(long, requires = "text")]
     pub(crate) show_secrets: bool,

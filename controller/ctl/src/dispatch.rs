@@ -69,6 +69,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             before: Some(before),
             after: Some(after),
             text,
+            sizes,
             show_secrets,
             output,
             ..
@@ -76,6 +77,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let after: Selector = after.parse()?;
             let (cluster, before) = connect_and_resolve(config_dir, &before).await?;
             let after = after.resolve(&cluster).await?;
+            if sizes {
+                return compare::run_sizes(&cluster, &before, &after, output.output).await;
+            }
             let text = text.then_some(compare::TextOptions { show_secrets });
             compare::run(&cluster, &before, &after, text, output.output).await
         }
@@ -120,12 +124,13 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Backup(BackupCommand::Run {
             source,
             agent,
+            label,
             wait,
             output,
             group: None,
         }) => {
             let source = source.ok_or_else(|| fault::invalid("a source or --group is required"))?;
-            let request = backup::BackupTarget { source, agent };
+            let request = backup::BackupTarget { source, agent, label };
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
         Command::Backup(BackupCommand::Pause(args)) => {

@@ -272,6 +272,7 @@ impl World {
             work: JobWork::Backup,
             source: source.clone(),
             agent: source.agent.clone(),
+            label: None,
         };
         self.catalog.propose(Actor::System, None, create).await?;
         self.propose(Command::OfferJob { job, attempt: 1 }).await;

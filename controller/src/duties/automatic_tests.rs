@@ -120,6 +120,7 @@ impl Duty for AutomaticTests {
                 }),
                 source: source.source.clone(),
                 agent: agent.clone(),
+                label: None,
             };
             match leader.propose(command).await {
                 Ok(_) => drop(started.insert(agent, source.source.to_string())),

@@ -141,6 +141,7 @@ impl Duty for BaseBackups {
                     work: JobWork::Backup,
                     source: name.clone(),
                     agent,
+                    label: None,
                 },
             };
             match leader.propose(command).await {

@@ -141,6 +141,7 @@ impl Scenario {
                 source,
                 agent,
                 work: JobWork::Backup,
+                label: None,
             },
         });
         Some((job, member))

@@ -1,6 +1,7 @@
 //! Backups and restores of file sources.
 
 mod atomic_replacement;
+mod growth;
 pub(crate) mod live_data;
 mod long_listing;
 mod metadata;

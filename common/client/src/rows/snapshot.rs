@@ -65,6 +65,8 @@ row! {
         pub hold_until: Option<String>,
         /// The policy whose schedule started the backup; `None` for a manual backup.
         pub policy: Option<String>,
+        /// The label that its requester gave it.
+        pub label: Option<String>,
         pub job: Option<JobId>,
         pub root_hash: String,
         pub root_len: u64,

@@ -312,6 +312,7 @@ impl VerifiedExport {
                 deleted_at: 0,
                 root_len: encoded.len() as u64,
                 partial: false,
+                label: None,
                 stats: Default::default(),
                 problems: Vec::new(),
                 left_out: Vec::new(),

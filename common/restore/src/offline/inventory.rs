@@ -15,7 +15,7 @@ use holdfast_net::{
 use holdfast_policy::items::Loss;
 use holdfast_store::{Area, ObjectKind, ObjectName};
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// Maximum number of catalogs whose backups a takeover merges, starting with the newest.
 const CATALOGS_MAX: usize = 8;
@@ -78,6 +78,8 @@ pub struct SnapshotFindings {
     pub id: SnapshotId,
     pub source: SourceRef,
     pub sequence: u64,
+    #[serde(default)]
+    pub label: Option<String>,
     pub has_anomaly: bool,
     /// Whether its last test restore could restore it; `None` if it has had none.
     pub restored_in_test: Option<bool>,
@@ -108,6 +110,8 @@ pub(super) struct SnapshotRecord {
     pub root_len: u64,
     #[serde(default, skip_serializing)]
     pub partial: bool,
+    #[serde(default, skip_serializing)]
+    pub label: Option<String>,
     #[serde(default, skip_serializing)]
     pub stats: StatsRecord,
     #[serde(default, skip_serializing)]
@@ -190,6 +194,21 @@ impl Inventory {
 }
 
 impl OfflineRepository {
+    /// The labels that the catalog backup or the export records. They are not signed.
+    pub fn labels(&self) -> HashMap<SnapshotId, &str> {
+        let Some(inventory) = &self.inventory else {
+            return HashMap::new();
+        };
+        let recorded = inventory
+            .snapshots
+            .iter()
+            .map(|record| (record.id, &record.label));
+        let exported = inventory.exported_findings.snapshots.iter();
+        let all = recorded.chain(exported.map(|found| (found.id, &found.label)));
+        all.filter_map(|(id, label)| Some((id, label.as_deref()?)))
+            .collect()
+    }
+
     /// The newest catalog backup that the kit can decrypt.
     pub(super) async fn newest_inventory(&mut self, kit: &RecoveryKit) -> Result<Option<Inventory>> {
         // A restore does not need a catalog backup, so a failed listing is ignored unless access is denied or the store

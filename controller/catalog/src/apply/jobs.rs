@@ -93,9 +93,28 @@ pub(super) fn create<R: Read>(
         session: None,
         requested_by: cx.proposal.requester(),
         trace: cx.proposal.trace.chars().take(128).collect(),
+        label: None,
     };
     cx.txn.put(keys::job_active(agent, id), &id)?;
     save(cx, job)
+}
+
+/// Like [`create`], and labels the job. That may be a scheduled backup which the request has taken over.
+pub(super) fn create_labelled<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: JobId,
+    work: &JobWork,
+    source_name: &SourceRef,
+    agent: &Name,
+    label: Option<&Name>,
+) -> Outcome {
+    match create(cx, id, work, source_name, agent)? {
+        Reply::Job(mut job) if label.is_some() => {
+            job.label = label.cloned();
+            save(cx, *job)
+        }
+        reply => Ok(reply),
+    }
 }
 
 /// Validates the parameters of a new job. Backups are validated by `create` instead.

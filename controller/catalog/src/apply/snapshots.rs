@@ -90,6 +90,7 @@ pub(super) fn commit<R: Read>(
         held_at: None,
         is_brought_back: false,
         policy: job.as_ref().and_then(policies::of_job),
+        label: job.as_ref().and_then(|job| job.label.clone()),
         is_extra: job.as_ref().is_some_and(policies::is_extra_backup),
         is_on_change: job.is_some_and(|job| job.requested_by == agent_actor),
         finished_counted: cx.txn.counted_time()?,

@@ -22,6 +22,7 @@ mod determinism;
 mod host_limits;
 mod increments;
 mod journal;
+mod labels;
 mod members;
 mod policies;
 mod postgres_sources;
@@ -277,6 +278,7 @@ fn the_catalog_state_decides_the_outcome_of_a_job() {
         work: JobWork::Restore(spec),
         source: source(),
         agent: name("web1"),
+        label: None,
     });
     world.ok(Command::OfferJob { job: id, attempt: 1 });
     world.ok(Command::LoseJob {

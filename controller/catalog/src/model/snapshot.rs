@@ -83,6 +83,9 @@ pub struct Snapshot {
     /// The policy whose schedule created it; `None` if it was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Name>,
+    /// The label that its requester gave it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<Name>,
     /// Whether its agent requested it because files had changed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_on_change: bool,

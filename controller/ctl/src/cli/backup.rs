@@ -18,12 +18,15 @@ pub(crate) enum BackupCommand {
         #[arg(required_unless_present = "group")]
         source: Option<SourceRef>,
         /// Back up the members of this group in order.
-        #[arg(long, value_name = "NAME", conflicts_with_all = ["source", "agent"])]
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["source", "agent", "label"])]
         group: Option<Name>,
         /// Member of the source that runs the backup [default: the source's agent, or a connected member if that agent
         /// is offline].
         #[arg(long)]
         agent: Option<Name>,
+        /// Label that lists show with the snapshot, such as before-deploy. It does not affect retention.
+        #[arg(long)]
+        label: Option<Name>,
         /// Wait for the backup to finish. Exits with 3 if some data could not be read, and with 4 if the snapshot has
         /// another gap.
         #[arg(long)]

@@ -56,6 +56,7 @@ examples! {
     ]
     DIFF: [
         "holdfastctl diff web1/uploads@2027-03-01T00:00:00Z web1/uploads@latest",
+        "holdfastctl diff web1/uploads@2027-03-01T00:00:00Z web1/uploads@latest --sizes",
         "holdfastctl diff -f uploads.yaml",
     ]
     DELETE: [
@@ -73,6 +74,7 @@ examples! {
     ]
     BACKUP_RUN: [
         "holdfastctl backup run web1/uploads --wait",
+        "holdfastctl backup run web1/uploads --label before-deploy --wait",
         "# Back up a PostgreSQL source from its standby",
         "holdfastctl backup run db1/main --agent db2 --wait",
         "# Back up all members of a group as one recovery point",

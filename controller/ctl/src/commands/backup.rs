@@ -18,10 +18,11 @@ use holdfast_core::{ErrorKind, JobId, Name, Result, SourceRef, message};
 use holdfast_net::status::from_status;
 use holdfast_proto::{job_state, v1};
 
-/// The source to back up, and the agent to use if one was specified.
+/// The source to back up, with the agent and the label if they were specified.
 pub(crate) struct BackupTarget {
     pub source: SourceRef,
     pub agent: Option<Name>,
+    pub label: Option<Name>,
 }
 
 /// Returns the running scheduled backup of the source, if there is one.
@@ -59,11 +60,12 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
 
 /// Requests a backup. With `wait`, it first waits for a scheduled one that is running.
 pub(crate) async fn start(cluster: &Cluster, target: &BackupTarget, wait: bool) -> Result<JobId> {
-    let BackupTarget { source, agent } = target;
+    let BackupTarget { source, agent, label } = target;
     let request = v1::RunBackupRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),
         agent: agent.as_ref().map_or_else(String::new, ToString::to_string),
+        label: label.as_ref().map_or_else(String::new, ToString::to_string),
         on_behalf_of: String::new(),
     };
     let mut has_retried = false;

@@ -50,6 +50,8 @@ struct RecoveredRow {
     partial: bool,
     /// Whether the store lacks some of its content.
     incomplete: bool,
+    /// From the catalog backup.
+    label: Option<String>,
     vault: VaultId,
     started_at: Option<String>,
     finished_at: Option<String>,
@@ -82,6 +84,7 @@ impl From<RecoveredSnapshot> for RecoveredRow {
             sequence,
             partial,
             incomplete: false,
+            label: None,
             vault,
             started_at: time(started_at),
             finished_at: time(finished_at),
@@ -105,6 +108,7 @@ columns! {
     "FINISHED" => format!("{}{partial}{incomplete}", short_time(row.finished_millis)),
     "SIZE" => bytes(row.bytes),
     "FILES" => row.files,
+    "LABEL" => row.label.as_deref().unwrap_or("-"),
     "PATHS" => row.paths.join(", "),
     wide:
     "HOST" => row.hostname,
@@ -444,7 +448,9 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
         .into_iter()
         .map(RecoveredRow::from)
         .collect();
+    let labels = repository.labels();
     for row in &mut rows {
+        row.label = labels.get(&row.id).copied().map(str::to_owned);
         row.incomplete = gaps.as_ref().is_ok_and(|gaps| gaps.incomplete.contains(&row.id));
     }
     output::print(&output::rows(&rows, format)?)?;

@@ -18,6 +18,7 @@ columns! {
     "STATE" => format!("{}{partial}{suspect}{damaged}{held}", row.state),
     "SIZE" => stat_cell(|stats| bytes(stats.bytes)),
     "FILES" => stat_cell(|stats| stats.files.to_string()),
+    "LABEL" => row.label.as_deref().unwrap_or("-"),
     wide:
     "SEQUENCE" => row.sequence,
     "STORED" => stat_cell(|stats| bytes(stats.bytes_stored)),

@@ -107,6 +107,7 @@ impl<'a> OnChange<'a> {
             work: JobWork::Backup,
             source,
             agent: self.agent.clone(),
+            label: None,
         };
         let actor = Actor::Agent(self.agent.clone());
         self.catalog.propose(actor, None, command).await.map(drop)

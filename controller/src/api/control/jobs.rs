@@ -30,9 +30,19 @@ impl Control {
         request: v1::RunBackupRequest,
     ) -> Result<v1::RunBackupResponse> {
         let source = self.source_for(&actor, request.source.as_ref())?;
+        let label = (!request.label.is_empty())
+            .then(|| request.label.parse::<Name>())
+            .transpose()
+            .map_err(|error| crate::wire::invalid(format!("the label {error}")))?;
         let requested = self.member_for(&actor, &source, &request.agent)?;
         let agent = self.backup_agent(&source, requested).await?;
-        let command = new_job(JobWork::Backup, source, agent.clone());
+        let command = Command::CreateJob {
+            job: JobId::generate(),
+            work: JobWork::Backup,
+            source,
+            agent: agent.clone(),
+            label,
+        };
         let control = self.on_behalf_of(&actor, &request.on_behalf_of)?;
         let mut job = control
             .create_job(actor.clone(), &request.request_id, command)
@@ -339,6 +349,7 @@ pub(super) fn new_job(work: JobWork, source: SourceRef, agent: Name) -> Command 
         work,
         source,
         agent,
+        label: None,
     }
 }
 

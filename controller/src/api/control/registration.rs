@@ -198,6 +198,7 @@ impl Control {
                 work: work.clone(),
                 source,
                 agent,
+                label: None,
             },
         };
         self.catalog.propose(Actor::System, None, command).await?;

@@ -212,6 +212,7 @@ impl Control {
                     work,
                     source,
                     agent,
+                    label: None,
                 })
                 .await?;
             }

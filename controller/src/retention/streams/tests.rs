@@ -90,6 +90,7 @@ impl History {
             hold_until: 0,
             held_at: None,
             is_brought_back: false,
+            label: None,
             is_on_change: false,
             policy: None,
             finished_counted: self.now,

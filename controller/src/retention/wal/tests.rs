@@ -28,6 +28,7 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
         hold_until: 0,
         held_at: None,
         is_brought_back: false,
+        label: None,
         is_on_change: false,
         policy: None,
         finished_counted: day * DAY,

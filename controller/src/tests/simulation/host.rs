@@ -230,6 +230,7 @@ impl Host {
                 work: JobWork::Backup,
                 source: self.source("files"),
                 agent: name(&self.name),
+                label: None,
             })
             .await;
         self.run_job(controller, job).await

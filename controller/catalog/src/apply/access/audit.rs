@@ -242,6 +242,7 @@ fn describe(command: &Command) -> (&'static str, String) {
             source,
             agent,
             work,
+            ..
         } => match work {
             JobWork::Backup => ("backup.run", format!("{source} ({job})")),
             JobWork::Action(spec) => ("action.run", format!("{} on {agent} ({job})", spec.action)),

@@ -31,6 +31,7 @@ fn restore(spec: ClusterRestoreSpec) -> Command {
         work: JobWork::RestoreCluster(spec),
         source: source(),
         agent: name("web1"),
+        label: None,
     }
 }
 

@@ -31,6 +31,7 @@ fn create(n: u8, source_name: &str) -> Command {
         work: JobWork::Backup,
         source: source_name.parse().unwrap(),
         agent: name("web1"),
+        label: None,
     }
 }
 

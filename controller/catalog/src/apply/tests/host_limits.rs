@@ -69,6 +69,7 @@ fn limits_reported_by_the_agent_are_stored_with_the_job() {
         work: JobWork::Backup,
         source: source(),
         agent: name("web1"),
+        label: None,
     });
     world.ok(Command::StartJob { job, attempt: 1 });
     let limits = LimitsInForce {

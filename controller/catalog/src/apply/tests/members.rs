@@ -55,6 +55,7 @@ fn job(n: u8, agent: &str) -> Command {
         work: JobWork::Backup,
         source: shared_source(),
         agent: name(agent),
+        label: None,
     }
 }
 
@@ -188,6 +189,7 @@ fn non_members_cannot_create_jobs_or_open_sessions() {
         work: JobWork::Backup,
         source: source(),
         agent: name("web2"),
+        label: None,
     };
     world.refused(ErrorKind::Denied, elsewhere);
 }

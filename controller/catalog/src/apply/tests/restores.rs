@@ -21,6 +21,7 @@ fn paths_are_bounded_in_number_and_length() {
             work: JobWork::Restore(spec),
             source: source(),
             agent: name("web1"),
+            label: None,
         }
     };
     for oversized in [restore(1, 1001, 1), restore(1, 2, 4097), restore(4097, 0, 0)] {

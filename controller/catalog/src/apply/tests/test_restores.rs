@@ -24,6 +24,7 @@ fn test_restore(job: u8, spec: TestRestoreSpec) -> Command {
         work: JobWork::TestRestore(spec),
         source: source(),
         agent: name("web1"),
+        label: None,
     }
 }
 

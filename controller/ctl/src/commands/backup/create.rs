@@ -27,6 +27,7 @@ pub(crate) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result
     let target = BackupTarget {
         source: args.source.clone(),
         agent: None,
+        label: None,
     };
     run(cluster, &target, true, args.output.output).await
 }

@@ -51,7 +51,11 @@ pub(crate) async fn reset(
         return Ok(());
     }
     message!("{reset_message}");
-    let target = super::BackupTarget { source, agent: None };
+    let target = super::BackupTarget {
+        source,
+        agent: None,
+        label: None,
+    };
     super::run(cluster, &target, true, format)
         .await
         .inspect_err(|_| message!("note: the journal was reset, but {backup_advice}"))

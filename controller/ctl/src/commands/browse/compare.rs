@@ -1,5 +1,6 @@
 //! `diff`: lists the differences between two snapshots.
 
+pub(crate) mod growth;
 mod text;
 
 use super::{
@@ -138,10 +139,15 @@ columns! {
             .as_ref()
             .map_or_else(|| "-".into(), |s| output::bytes(s.size))
     };
+    let growth = growth::between(
+        row.before.as_ref().map_or(0, |state| state.size),
+        row.after.as_ref().map_or(0, |state| state.size),
+    );
 
     "CHANGE" => row.change,
     "PATH" => row.path,
     "DETAILS" => row.changed.join(","),
+    "GROWTH" => growth::signed(growth),
     wide:
     "SIZE" => size(&row.after),
     "OLD SIZE" => size(&row.before),
@@ -154,12 +160,7 @@ pub(crate) async fn run(
     text_options: Option<TextOptions>,
     format: Format,
 ) -> Result<()> {
-    let opener = Opener::new(cluster).await?;
-    // Partial snapshots can be compared too.
-    let needs_complete = false;
-    let resolve = |address| cluster.resolve_to(Purpose::Examine, address, needs_complete);
-    let before = opener.open(&resolve(before).await?).await?;
-    let after = opener.open(&resolve(after).await?).await?;
+    let (before, after) = open_both(cluster, before, after).await?;
     let found = Collector::new();
     let rows = match text_options {
         None => {
@@ -192,6 +193,36 @@ pub(crate) async fn run(
             count_of(count, "path")
         ))),
     }
+}
+
+/// `diff --sizes`.
+pub(crate) async fn run_sizes(
+    cluster: &Cluster,
+    before: &Address,
+    after: &Address,
+    format: Format,
+) -> Result<()> {
+    let (before, after) = open_both(cluster, before, after).await?;
+    let found = growth::measure(&before, &after).await?;
+    output::report(&output::rows(&found.largest, format)?);
+    match found.differences {
+        0 => Ok(()),
+        count => Err(findings(format!(
+            "the snapshots differ in {}; total growth: {}",
+            count_of(count, "path"),
+            growth::signed(found.total)
+        ))),
+    }
+}
+
+async fn open_both(cluster: &Cluster, before: &Address, after: &Address) -> Result<(Snapshot, Snapshot)> {
+    let opener = Opener::new(cluster).await?;
+    // Partial snapshots can be compared too.
+    let needs_complete = false;
+    let resolve = |address| cluster.resolve_to(Purpose::Examine, address, needs_complete);
+    let before = opener.open(&resolve(before).await?).await?;
+    let after = opener.open(&resolve(after).await?).await?;
+    Ok((before, after))
 }
 
 /// Lists the differences together with the changed lines of text files.

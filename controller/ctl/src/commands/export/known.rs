@@ -56,6 +56,7 @@ fn of_source(newest_first: &[SnapshotRow], exported: &[SnapshotId]) -> Vec<Snaps
                 id: row.id,
                 source: row.source.clone(),
                 sequence: row.sequence,
+                label: row.label.clone(),
                 has_anomaly: row.anomaly.is_some() && !row.findings.only_items_suspect,
                 restored_in_test,
                 gaps: row.gaps.clone(),

@@ -363,6 +363,7 @@ async fn back_up(cluster: &Cluster, current: &ExistingResources, moved: &[MovedS
                 let target = backup::BackupTarget {
                     source: data.source.clone(),
                     agent: Some(data.agent.clone()),
+                    label: None,
                 };
                 backup::run(cluster, &target, true, Format::Table).await
             }

@@ -92,6 +92,7 @@ mod tests {
         "GET /files",
         "GET /files/archive",
         "GET /files/download",
+        "GET /files/growth",
         "GET /files/search",
         "GET /files/versions",
         "GET /hosts/add",

@@ -1,6 +1,7 @@
 //! The pages that read a snapshot: a directory, a search, the versions of a file, and a download.
 
 mod download;
+mod growth;
 pub(super) mod location;
 mod search;
 
@@ -18,6 +19,7 @@ const PAGE_LEN: usize = 200;
 pub(super) fn routes() -> Router {
     Router::new()
         .route("/files", get(browse))
+        .route("/files/growth", get(growth::show))
         .route("/files/search", get(search::names))
         .route("/files/versions", get(search::versions))
         .route("/files/download", get(download::file))

@@ -140,10 +140,18 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     page.render("source.html", values)
 }
 
-pub(super) async fn back_up(page: Page, Form(selection): Form<Selection>) -> Reply {
+#[derive(Deserialize)]
+pub(super) struct BackupForm {
+    source: SourceRef,
+    #[serde(default)]
+    label: String,
+}
+
+pub(super) async fn back_up(page: Page, Form(form): Form<BackupForm>) -> Reply {
     let request = v1::RunBackupRequest {
         request_id: request_id(),
-        source: Some(wire_source(&selection.source)),
+        source: Some(wire_source(&form.source)),
+        label: form.label,
         on_behalf_of: page.on_behalf_of(),
         ..v1::RunBackupRequest::default()
     };

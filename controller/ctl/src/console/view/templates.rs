@@ -36,6 +36,7 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "undo.html",
     "files.html",
     "files_ui.html",
+    "growth.html",
     "restore.html",
     "restore_form.html",
     "restores.html",

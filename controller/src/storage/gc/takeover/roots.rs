@@ -92,6 +92,7 @@ impl<'t> StoredRoot<'t> {
             // exempts the snapshot from the retention rules.
             is_brought_back: true,
             policy: None,
+            label: None,
             is_on_change: false,
             finished_counted: 0,
             committed_index: 0,

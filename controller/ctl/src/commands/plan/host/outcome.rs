@@ -110,7 +110,11 @@ async fn latest_roots(cluster: &Cluster, host: &Name) -> Result<Vec<Root>> {
 
 async fn back_up(cluster: &Cluster, source: SourceRef) -> Result<SnapshotId> {
     message!("Backing up {source}, which records the present state of its host");
-    let target = BackupTarget { source, agent: None };
+    let target = BackupTarget {
+        source,
+        agent: None,
+        label: None,
+    };
     let id = backup::start(cluster, &target, true).await?;
     let finished = job::follow(cluster, id).await?;
     let has_snapshot = [job_state::SUCCEEDED, job_state::PARTIAL].contains(&finished.state.as_str());

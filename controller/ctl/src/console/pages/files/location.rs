@@ -137,6 +137,7 @@ pub(in super::super) fn snapshot_view(row: &SnapshotRow) -> Value {
         id => row.id.to_string(),
         scope => scope(row),
         finished => row.finished_millis,
+        label => row.label.clone(),
         partial => row.partial,
         suspect => row.anomaly.is_some(),
         damaged => row.damaged,
