@@ -327,8 +327,11 @@ impl Capture {
                 if let Some(spooled) = &tracked.sample {
                     subject.sample = Some(sample::without_changes(&subject, spooled)?);
                 }
-                for work in later {
+                for work in &later {
                     fates::mark_versions(&mut subject, work)?;
+                }
+                for work in &later {
+                    fates::mark_rekeyed(&mut subject, work)?;
                 }
                 subjects.push(subject);
             }

@@ -21,8 +21,31 @@ pub(super) fn mark_versions(subject: &mut Subject, work: &LaterWork) -> Result<(
     })
 }
 
+/// Marks the changes whose rows may have another key by now with the `ctid` and the `xmin` of their last versions, as in
+/// `(0,5):731`. WAL has no keys, so only the target can show whether the key belongs to another row.
+pub(super) fn mark_rekeyed(subject: &mut Subject, work: &LaterWork) -> Result<()> {
+    let Some(file) = subject.file.filter(|_| !work.rekeyed.is_empty()) else {
+        return Ok(());
+    };
+    rewrite(subject, |change| {
+        let (block, line) = place_of(change).ok_or_else(invalid_row)?;
+        let last = work.rekeyed.get(&(file, block, line));
+        Ok(last.map(|((_, block, line), xmin)| format!("({block},{line}):{xmin}").into_bytes()))
+    })
+}
+
 /// Marks the inserted and updated rows of a table with a key.
 pub(super) fn mark(subject: &mut Subject, fate_of: impl Fn(&Change) -> Result<Fate>) -> Result<()> {
+    rewrite(subject, |change| {
+        Ok(match fate_of(change)? {
+            Fate::Kept => None,
+            Fate::Unknown => Some(DOUBTFUL.to_vec()),
+            Fate::Deleted => Some(b"d".to_vec()),
+        })
+    })
+}
+
+fn rewrite(subject: &mut Subject, mark_of: impl Fn(&Change) -> Result<Option<Vec<u8>>>) -> Result<()> {
     if subject.key.is_empty() {
         return Ok(());
     }
@@ -30,12 +53,11 @@ pub(super) fn mark(subject: &mut Subject, fate_of: impl Fn(&Change) -> Result<Fa
     let mut input = read::open(&subject.path)?;
     let mut output = read::create(&path)?;
     while let Some(mut change) = Change::read(&mut input)? {
-        if change.new != NULL && change.dispute == FALSE {
-            match fate_of(&change)? {
-                Fate::Kept => {}
-                Fate::Unknown => change.dispute = DOUBTFUL.to_vec(),
-                Fate::Deleted => change.dispute = b"d".to_vec(),
-            }
+        if change.new != NULL
+            && change.dispute == FALSE
+            && let Some(dispute) = mark_of(&change)?
+        {
+            change.dispute = dispute;
         }
         change.write(&mut output)?;
     }

@@ -113,7 +113,7 @@ impl<'i> LaterKeys<'i> {
                 self.open.clear();
                 self.is_undo = false;
             }
-            Item::Entry(Entry::Change(text)) => self.add_change(text)?,
+            Item::Entry(Entry::Change(text)) => self.add_change(offset, text)?,
             Item::Entry(Entry::Commit { lsn, .. }) => self.commit(offset, lsn),
             Item::Note(Note::Undone(_)) => self.is_undo = true,
             Item::Note(Note::Skipped { table, .. } | Note::Omitted(table)) => {
@@ -160,7 +160,14 @@ impl<'i> LaterKeys<'i> {
         Ok(())
     }
 
-    fn add_change(&mut self, text: &[u8]) -> Result<()> {
+    fn add_change(&mut self, offset: u64, text: &[u8]) -> Result<()> {
+        // The position of a drop is only estimated.
+        let is_past = self.incident.drops.is_empty()
+            && self
+                .incident
+                .transactions
+                .last()
+                .is_none_or(|last| last.commit < offset);
         let head = decode::head(text)?;
         if head.operation == Operation::Update && !head.has_old_key {
             return Ok(());
@@ -190,7 +197,9 @@ impl<'i> LaterKeys<'i> {
                     continue;
                 }
             };
-            if table.work.removed.may_have(inserted) || open.removed.may_have(inserted) {
+            // A key of the incident's rows can be inserted only after its removal, which the stream may have omitted.
+            let follows_gap = is_past && inserted.is_some() && table.work.has_gap;
+            if follows_gap || table.work.removed.may_have(inserted) || open.removed.may_have(inserted) {
                 open.reused.add(inserted);
             }
         }

@@ -19,6 +19,8 @@ pub struct LaterWork {
     pub is_updated: bool,
     /// Whether the scan has missed some of them.
     pub has_gap: bool,
+    /// The last version and its `xmin` of each row that may have another key by now, by its version after the incident.
+    pub rekeyed: BTreeMap<Version, (Version, u32)>,
     deleted: BTreeMap<Version, Fate>,
     /// Applies to all rows.
     fate: Fate,
@@ -41,6 +43,7 @@ impl LaterWork {
     pub fn append(&mut self, mut newer: Self) {
         self.is_updated |= newer.is_updated;
         self.has_gap |= newer.has_gap;
+        self.rekeyed.append(&mut newer.rekeyed);
         self.deleted.append(&mut newer.deleted);
         self.fate = self.fate.max(newer.fate);
     }
@@ -111,6 +114,7 @@ impl Later {
             let work = LaterWork {
                 is_updated: refill.is_updated,
                 has_gap: self.has_lost_names,
+                rekeyed: lineage.rekeyed(),
                 deleted: lineage.deleted,
                 fate: lineage.fate,
             };

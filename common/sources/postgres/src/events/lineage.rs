@@ -4,7 +4,7 @@
 
 use super::{
     commit::{Commit, TableChange},
-    versions::{Place, RowChange, Version, Written},
+    versions::{Place, RowChange, Update, Version, Written},
 };
 use std::collections::BTreeMap;
 
@@ -28,6 +28,9 @@ pub(super) struct Lineage {
     origins: BTreeMap<Version, Option<Version>>,
     /// The deleted rows, by their origins.
     pub(super) deleted: BTreeMap<Version, Fate>,
+    /// The current version of each updated row by its origin, and its last update. `may_change_key` covers the earlier
+    /// updates too.
+    successors: BTreeMap<Version, (Version, Update)>,
     /// Whether `origins` is no longer known.
     is_lost: bool,
     /// What may have happened to any row, without a record in `deleted`.
@@ -49,12 +52,19 @@ impl Lineage {
         } else if is_selected && !commit.whole.is_empty() {
             // The undo compares all rows of these files.
             self.origins.retain(|(file, ..), _| !commit.whole.contains(file));
+            self.successors
+                .retain(|(file, ..), _| !commit.whole.contains(file));
         }
         let mut changed = Vec::new();
         for &file in &table.files {
-            match commit.written.get(&file).and_then(Written::in_order) {
+            let written = commit.written.get(&file);
+            match written.and_then(Written::in_order) {
                 Some(changes) if !self.is_lost => {
+                    let updates = written.filter(|_| !is_selected).into_iter();
+                    let updates =
+                        BTreeMap::from_iter(updates.flat_map(|found| found.updates.iter().copied()));
                     for change in changes {
+                        self.follow_successor(file, change, updates.get(&change.at).copied());
                         changed.extend(self.follow(file, change, is_selected));
                     }
                 }
@@ -76,7 +86,39 @@ impl Lineage {
     /// Stops following single rows.
     pub(super) fn forget(&mut self) {
         self.origins.clear();
+        self.successors.clear();
         self.is_lost = true;
+    }
+
+    /// The current version and the `xmin` of each row that may have another key by now, by its origin.
+    pub(super) fn rekeyed(&self) -> BTreeMap<Version, (Version, u32)> {
+        (self.successors.iter())
+            .filter(|(_, (_, update))| update.may_change_key)
+            .map(|(origin, (version, update))| (*origin, (*version, update.xid)))
+            .collect()
+    }
+
+    /// Must precede [`Self::follow`]. `update` is set if the change is an update by another transaction.
+    fn follow_successor(&mut self, file: u32, change: RowChange, update: Option<Update>) {
+        let version = |(block, line): Place| (file, block, line);
+        let Some(old) = change.old.map(version) else {
+            return;
+        };
+        let (origin, has_doubt) = match self.origins.get(&old) {
+            None => (old, false),
+            Some(None) => return,
+            Some(&Some(origin)) => match self.successors.get(&origin) {
+                Some((current, last)) if *current == old => (origin, last.may_change_key),
+                // The place of the origin belongs to another row.
+                _ => return,
+            },
+        };
+        if let Some((new, mut update)) = change.new.map(version).zip(update) {
+            update.may_change_key |= has_doubt;
+            self.successors.insert(origin, (new, update));
+        } else {
+            self.successors.remove(&origin);
+        }
     }
 
     fn follow(&mut self, file: u32, change: RowChange, is_selected: bool) -> Option<Version> {
@@ -84,7 +126,9 @@ impl Lineage {
         let old = change.old.map(version);
         let origin = old.and_then(|old| self.origins.remove(&old).unwrap_or(Some(old)));
         match change.new {
-            _ if is_selected => {}
+            // The place is now the origin of this row.
+            Some(new) if is_selected => _ = self.successors.remove(&version(new)),
+            None if is_selected => {}
             Some(new) => _ = self.origins.insert(version(new), origin),
             None => self.deleted.extend(origin.map(|origin| (origin, Fate::Deleted))),
         }
@@ -165,6 +209,30 @@ mod tests {
         undo.undo_marker = Some(String::new());
         lineage.observe(&undo, &table, false);
         assert_eq!(lineage.deleted[&(FILE, 0, 11)], Fate::Unknown);
+    }
+
+    #[test]
+    fn a_row_that_may_have_another_key_is_followed_to_its_last_version() {
+        let mut lineage = Lineage::default();
+        add(&mut lineage, &[(1, 11), (2, 12), (3, 13), (4, 14)], true);
+        let updates = [
+            (11, 21, true),
+            (21, 31, false),
+            (12, 22, false),
+            (13, 23, true),
+            (14, 24, true),
+        ];
+        for (xid, (old, new, may_change_key)) in (100..).zip(updates) {
+            let (mut other, table) = commit(&[(old, new)]);
+            let written = other.written.entry(FILE).or_default();
+            written.updates.push((0, Update { xid, may_change_key }));
+            lineage.observe(&other, &table, false);
+        }
+        add(&mut lineage, &[(23, 0)], false);
+        // The incident reuses the place of an origin.
+        add(&mut lineage, &[(5, 14)], true);
+        let expected = BTreeMap::from([((FILE, 0, 11), ((FILE, 0, 31), 101))]);
+        assert_eq!(lineage.rekeyed(), expected);
     }
 
     #[test]

@@ -516,7 +516,7 @@ impl State {
         self.counts.entry(key).or_default().add(counts);
         if self.tracker.is_some() {
             let written = self.written.entry(key).or_default();
-            written.add(versions::changes_in(record.at, operation, body).as_deref());
+            written.add_record(record.at, key.0, operation, body);
             for block in &body.blocks {
                 written.blocks.add(block.number..=block.number);
             }

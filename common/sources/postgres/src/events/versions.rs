@@ -9,6 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const CHANGES_MAX: usize = 100_000;
 /// Maximum number of entries in [`Versions`].
 const VERSIONS_MAX: usize = 500_000;
+/// The offset of `old_infobits_set` in `xl_heap_update`, and its flag `XLHL_KEYS_UPDATED`.
+const INFOBITS_AT: usize = 6;
+const KEYS_UPDATED: u8 = 0x10;
 
 /// The block and the line pointer of a row version.
 pub(super) type Place = (u32, u16);
@@ -25,20 +28,42 @@ pub(super) struct RowChange {
     pub(super) new: Option<Place>,
 }
 
+/// What the record of an update shows besides its [`RowChange`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Update {
+    /// The `xmin` of the new version.
+    pub(super) xid: u32,
+    /// Also set if another unique column changed, or if the row was locked `FOR UPDATE`.
+    pub(super) may_change_key: bool,
+}
+
 /// What a transaction wrote to one file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) blocks: Blocks,
     changes: Vec<RowChange>,
+    /// With their WAL positions.
+    #[serde(default)]
+    pub(super) updates: Vec<(u64, Update)>,
     is_incomplete: bool,
 }
 
 impl Written {
+    /// Adds the heap record at a position. Without an operation, it is a `MULTI_INSERT`.
+    pub(super) fn add_record(&mut self, at: u64, xid: u32, operation: Option<u8>, body: &Body<'_>) {
+        self.add(changes_in(at, operation, body).as_deref());
+        if !self.is_incomplete && matches!(operation, Some(heap::UPDATE | heap::HOT_UPDATE)) {
+            let infobits = body.main.get(INFOBITS_AT).copied().unwrap_or(KEYS_UPDATED);
+            let may_change_key = operation == Some(heap::UPDATE) && infobits & KEYS_UPDATED != 0;
+            self.updates.push((at, Update { xid, may_change_key }));
+        }
+    }
+
     /// `None` stands for unknown changes.
     pub(super) fn add(&mut self, changes: Option<&[RowChange]>) {
         match changes.filter(|new| !self.is_incomplete && self.changes.len() + new.len() <= CHANGES_MAX) {
             Some(new) => self.changes.extend(new),
-            None => (self.changes, self.is_incomplete) = (Vec::new(), true),
+            None => (self.changes, self.updates, self.is_incomplete) = (Vec::new(), Vec::new(), true),
         }
     }
 
@@ -50,6 +75,9 @@ impl Written {
     pub(super) fn merge(&mut self, other: &Self) {
         self.blocks.merge(&other.blocks);
         self.add((!other.is_incomplete).then_some(&other.changes));
+        if !self.is_incomplete {
+            self.updates.extend_from_slice(&other.updates);
+        }
     }
 
     /// The changes in the order in which they were made, if they are known.
@@ -75,7 +103,7 @@ pub(super) fn new_place(body: &Body<'_>) -> Option<Place> {
 }
 
 /// The changes of the heap record at a position. Without an operation, it is a `MULTI_INSERT`.
-pub(super) fn changes_in(at: u64, operation: Option<u8>, body: &Body<'_>) -> Option<Vec<RowChange>> {
+fn changes_in(at: u64, operation: Option<u8>, body: &Body<'_>) -> Option<Vec<RowChange>> {
     let (block, number_at) = (body.block(0)?, |offset| Reader::at(body.main, offset).u16());
     let change = |old, new| RowChange { at, old, new };
     let added = |line| change(None, Some((block.number, line)));

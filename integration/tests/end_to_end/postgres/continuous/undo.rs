@@ -275,3 +275,18 @@ fn an_emptied_table_that_was_renamed_and_has_new_rows_needs_a_decision() {
     );
     assert_eq!(db.sql("SELECT count(*) FROM people"), "2");
 }
+
+#[test]
+fn a_new_row_with_the_key_of_one_that_was_deleted_after_a_rename_is_a_conflict() {
+    let protected = start("");
+    let db = &protected.db;
+    db.sql("UPDATE users SET name = 'lost'");
+    let id = newest(&protected);
+    db.sql("ALTER TABLE users RENAME TO people; DELETE FROM people WHERE id IN (7, 8)");
+    protected.wait_protected();
+    db.sql("INSERT INTO people VALUES (7, 'lost', 5)");
+    protected.wait_protected();
+    let conflict = ErrorKind::Conflict.exit_code().into();
+    assert_reports(protected.undo(&id, &["--yes"]), conflict, "1 conflict");
+    assert_eq!(db.sql("SELECT DISTINCT name FROM people"), "lost");
+}

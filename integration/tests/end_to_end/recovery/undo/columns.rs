@@ -261,6 +261,24 @@ fn a_large_column_is_filled_in_batches_that_a_repetition_continues() {
 }
 
 #[test]
+fn a_new_row_with_a_key_that_an_update_freed_is_a_conflict() {
+    let shop = Shop::start(USERS);
+    let event = &shop.accident("UPDATE users SET price = 0");
+    shop.sql("BEGIN; SAVEPOINT s; UPDATE users SET id = 7000 WHERE id = 70; COMMIT");
+    shop.sql("UPDATE users SET name = 'Moved' WHERE id = 7000");
+    shop.sql("INSERT INTO users VALUES (70, 'New', 0)");
+    // In WAL, this update resembles one of the key.
+    shop.sql("BEGIN; SELECT FROM users WHERE id = 80 FOR UPDATE; UPDATE users SET name = 'Edited' WHERE id = 80; COMMIT");
+    shop.world.archive_all();
+    let _ = shop.undo(event, &["--yes"]).expect_code(code(Conflict));
+    let _ = shop.undo(event, &["--yes", "--skip-conflicts"]).ok();
+    assert_eq!(
+        shop.sql("SELECT * FROM users WHERE price <> 1 AND id <> 7000"),
+        "70|New|0"
+    );
+}
+
+#[test]
 fn a_new_row_with_the_key_of_a_deleted_one_is_a_conflict() {
     let shop = Shop::start(USERS);
     let event = &shop.accident("UPDATE users SET price = 0");

@@ -91,6 +91,20 @@ BEGIN
     EXECUTE 'INSERT INTO undo_found ' || matches USING t.tab;
     SET LOCAL enable_nestloop = on;
     ANALYZE undo_found (id);
+    -- A row that may have another key is marked with its last version. If that exists and was not found by the key, the
+    -- key belongs to another row.
+    IF pg_relation_filenode(t.rel) = (t.description->>'file')::oid
+        AND EXISTS (SELECT FROM undo_changes WHERE tab = t.tab AND dispute LIKE '(%')
+    THEN
+        EXECUTE format($sql$
+            WITH marked AS MATERIALIZED (
+                SELECT c.id, f.tid AS holder, split_part(c.dispute, ':', 1)::tid AS place, split_part(c.dispute, ':', 2) AS writer
+                FROM undo_changes c JOIN undo_found f USING (id) WHERE c.tab = $1 AND starts_with(c.dispute, '('))
+            UPDATE undo_changes c SET dispute = 'd' FROM marked m
+            WHERE c.id = m.id AND m.holder <> m.place
+                AND EXISTS (SELECT FROM ONLY %s r WHERE r.ctid = m.place AND r.xmin::text = m.writer OFFSET 0)
+        $sql$, t.rel) USING t.tab;
+    END IF;
     EXECUTE $sql$
         INSERT INTO undo_work
         SELECT id, tab,

@@ -24,7 +24,7 @@ CREATE TEMPORARY TABLE undo_columns (
 );
 -- The net changes, as merge.rs spools them.
 CREATE TEMPORARY TABLE undo_changes (
-    id int8 GENERATED ALWAYS AS IDENTITY (CACHE 1000), tab int, identity text COLLATE "C", dispute "char",
+    id int8 GENERATED ALWAYS AS IDENTITY (CACHE 1000), tab int, identity text COLLATE "C", dispute text COLLATE "C",
     old_place text COLLATE "C", old text[] COLLATE "C", new_place text COLLATE "C", new_xmin int8, new text[] COLLATE "C"
 );
 -- Changes that concern the same row, because its key changed. Each pair is stored in both directions.
