@@ -70,6 +70,7 @@ impl Written {
     /// The memory that the changes occupy, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.changes.capacity() * size_of::<RowChange>()
+            + self.updates.capacity() * size_of::<(u64, Update)>()
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
