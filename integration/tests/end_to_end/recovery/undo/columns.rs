@@ -354,6 +354,21 @@ fn a_last_batch_with_scattered_keys_needs_a_decision() {
 }
 
 #[test]
+fn a_last_batch_of_one_row_with_a_key_named_place_needs_a_decision() {
+    let shop = Shop::start(&format!(
+        "{USERS} UPDATE users SET name = 'Moved' WHERE id = 2001; ALTER TABLE users RENAME id TO place"
+    ));
+    assert_asks_for_last_batch(
+        &shop,
+        [
+            "UPDATE users SET price = 0 WHERE place <= 1000",
+            "UPDATE users SET price = 0 WHERE place BETWEEN 1001 AND 2000",
+            "UPDATE users SET price = 0 WHERE place = 2001",
+        ],
+    );
+}
+
+#[test]
 fn a_last_batch_of_one_row_with_a_key_of_a_domain_needs_a_decision() {
     let shop = Shop::start(&format!(
         "CREATE DOMAIN user_id AS int; {} UPDATE users SET name = 'Moved' WHERE id = 2001",

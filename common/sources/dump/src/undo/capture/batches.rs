@@ -35,7 +35,7 @@ impl Capture {
             );
             let successor = if has_built_in_key(table) {
                 format!(
-                    "SELECT ctid AS place FROM ONLY {name} WHERE ({key}) > (SELECT {key} {last}) ORDER BY {key} LIMIT 1"
+                    "SELECT ctid FROM ONLY {name} WHERE ({key}) > (SELECT {key} {last}) ORDER BY {key} LIMIT 1"
                 )
             } else {
                 // Sorting names no operator, but reads all lower keys.
@@ -46,7 +46,7 @@ impl Capture {
             };
             let next: Vec<(u32, u16)> = scratch.query(&format!(
                 "SELECT to_json(ARRAY(SELECT json_build_array((place::text::point)[0]::int8, (place::text::point)[1]::int8) \
-                 FROM ({successor}) AS successor))"
+                 FROM ({successor}) AS successor (place)))"
             ))?;
             found.extend(next.into_iter().map(|(block, line)| (table.file, block, line)));
         }
