@@ -39,6 +39,10 @@ pub(super) struct Batches {
     shape: Option<Shape>,
     /// Whether that transaction continues a series, and no other batch has followed it yet.
     awaits_batch: bool,
+    /// The number of rows of the latest other transaction that resembled a batch.
+    other_rows: Option<u64>,
+    /// That number, if the series then continued with a shorter batch. More such transactions are the application's.
+    routine_rows: Option<u64>,
     began_at: Option<UnixMillis>,
     pauses: u64,
     /// The time until which another batch may follow.
@@ -50,8 +54,10 @@ impl Batches {
     pub(super) fn add_selected(&mut self, commit: &Commit, rows: Vec<Version>, steps: &Steps) {
         self.last = LastBatch::default();
         let shape = Shape::of(commit).filter(|shape| shape.rows >= FEW_ROWS && !steps.skips(&shape.table));
-        self.awaits_batch = (shape.as_ref().zip(self.shape.as_ref()))
-            .is_some_and(|(shape, previous)| shape.is_like(previous));
+        let pair = shape.as_ref().zip(self.shape.as_ref());
+        self.awaits_batch = pair.is_some_and(|(shape, previous)| shape.is_like(previous));
+        let is_shorter = pair.is_some_and(|(shape, previous)| shape.rows < previous.rows);
+        self.routine_rows = self.other_rows.filter(|_| is_shorter);
         self.shape = shape;
         let Some(began_at) = self.began_at else {
             self.began_at = Some(commit.at);
@@ -69,14 +75,15 @@ impl Batches {
     /// Adds a transaction about which the user has not decided.
     pub(super) fn add_other(&mut self, commit: &Commit, rows: Vec<Version>) {
         if self.awaits_batch
-            && commit.at <= self.deadline
             && let Some(last) = &self.shape
             && let Some(next) = Shape::of(commit)
             && next.is_like(last)
             && next.rows > 1
+            && self.routine_rows != Some(next.rows)
         {
             self.awaits_batch = false;
-            self.last.probable = (next.rows < last.rows).then_some(commit.mark);
+            self.other_rows = Some(next.rows);
+            self.last.probable = (commit.at <= self.deadline && next.rows < last.rows).then_some(commit.mark);
         }
         if rows.len() < self.last.rows.len()
             && commit.at <= self.deadline
@@ -171,5 +178,24 @@ mod tests {
             probable_among(&[update(2, "t", 5000), update(3, "t", 3)], &steps),
             None
         );
+    }
+
+    #[test]
+    fn work_that_also_ran_between_the_batches_does_not_continue_a_shorter_batch() {
+        for (last_rows, next_rows, is_probable) in [(70, 2, false), (70, 3, true), (100, 2, true)] {
+            let steps = Steps::default();
+            let mut batches = Batches::default();
+            for at in 0..2 {
+                batches.add_selected(&update(at, "t", 100), Vec::new(), &steps);
+            }
+            batches.add_other(&update(2, "t", 2), Vec::new());
+            batches.add_selected(&update(3, "t", last_rows), Vec::new(), &steps);
+            batches.add_other(&update(4, "t", next_rows), Vec::new());
+            assert_eq!(
+                batches.finish().is_some(),
+                is_probable,
+                "{last_rows}, {next_rows}"
+            );
+        }
     }
 }

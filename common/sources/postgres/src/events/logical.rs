@@ -120,8 +120,9 @@ impl LogicalScan {
 
     /// Collects a selection, and lists nothing.
     pub fn selecting(selection: Selection) -> Self {
+        let steps = Steps::by_row(&selection.skipped_tables);
         Self {
-            tracker: Some(Tracker::new(selection, Steps::by_row(&[]))),
+            tracker: Some(Tracker::new(selection, steps)),
             ..Self::default()
         }
     }

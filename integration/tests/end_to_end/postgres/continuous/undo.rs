@@ -50,6 +50,25 @@ fn batches_are_undone_together_and_the_work_between_them_is_kept() {
 }
 
 #[test]
+fn a_last_batch_with_scattered_keys_needs_a_decision() {
+    let protected = start("");
+    protected.db.sql(
+        "BEGIN; DELETE FROM users WHERE id <= 1000; COMMIT;
+         BEGIN; DELETE FROM users WHERE id BETWEEN 1001 AND 2000; COMMIT;
+         BEGIN; DELETE FROM users WHERE id IN (2200, 2400, 2600); COMMIT",
+    );
+    let id = newest(&protected);
+    let unsupported = ErrorKind::Unsupported.exit_code().into();
+    let refusal = protected.undo(&id, &["--yes"]).expect_code(unsupported);
+    assert!(refusal.stderr.contains("the last batch"), "{refusal:?}");
+    assert_eq!(protected.db.sql(INTACT), "697");
+    let (_, advised) = refusal.stderr.rsplit_once("--include ").unwrap();
+    let last = advised.split_whitespace().next().unwrap();
+    let _ = protected.undo(&id, &["--yes", "--include", last]).ok();
+    assert_eq!(protected.db.sql(INTACT), "2700");
+}
+
+#[test]
 fn a_backfill_is_undone_beside_its_new_column_and_after_a_rename() {
     let protected = start("");
     let db = &protected.db;

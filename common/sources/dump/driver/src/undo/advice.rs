@@ -63,6 +63,21 @@ impl Advice {
         fault.with_hint(format!("if that is right: {command}"))
     }
 
+    /// Asks whether a transaction is the last batch of an incident. `is_adjacent` means that it changed the next row.
+    pub fn about_last_batch(&self, order: &Order, id: EventId, is_adjacent: bool) -> Fault {
+        let evidence = if is_adjacent {
+            "changed the row that follows the incident's batches"
+        } else {
+            "changed several rows of the same table directly after the incident's batches"
+        };
+        let message = format!(
+            "transaction {id} {evidence}, so it is probably the last batch; if it is the application's, add \
+             --exclude {id}"
+        );
+        let fault = Fault::new(ErrorKind::Unsupported, message);
+        self.about_decision(fault, order, &["--include".to_owned(), id.to_string()])
+    }
+
     pub fn restore_database(&self) -> String {
         format!(
             "{} --database {} {}",

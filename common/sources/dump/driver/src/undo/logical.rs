@@ -131,6 +131,15 @@ pub(super) async fn prepare(
         let message = format!("the event is in database {database:?}, but --into selects database {name:?}");
         return Err(advice.about_target(Fault::new(ErrorKind::Conflict, message)));
     }
+    // A retry completes no transaction.
+    let last_batch = found
+        .selected
+        .last_batch
+        .as_ref()
+        .filter(|_| order.retry.is_none());
+    if let Some(mark) = last_batch.and_then(|last| last.probable) {
+        return Err(advice.about_last_batch(order, found.id_of(mark), false));
+    }
     let markers = rest.markers(order, found.markers());
     let reader = found.snapshot.reader().clone();
     let task = Task {

@@ -184,17 +184,7 @@ impl Prepared {
             .map_err(|error| advice.add_to(Fault::from(error)))?;
         let adjacent = undo.next_batch.iter().find_map(|row| followers.get(row));
         if let Some(id) = adjacent.or(probable.as_ref()) {
-            let evidence = if adjacent.is_some() {
-                "changed the row that follows the incident's batches"
-            } else {
-                "changed several rows of the same table directly after the incident's batches"
-            };
-            let message = format!(
-                "transaction {id} {evidence}, so it is probably the last batch; if it is the application's, add \
-                 --exclude {id}"
-            );
-            let fault = Fault::new(ErrorKind::Unsupported, message);
-            return Err(advice.about_decision(fault, order, &["--include".to_owned(), id.to_string()]));
+            return Err(advice.about_last_batch(order, *id, adjacent.is_some()));
         }
         let choices = choices_of(order, found.markers);
         Ok(Self {
