@@ -15,6 +15,8 @@ const HOST_NAMES_MAX: usize = 1000;
 const TEMPORARY_PATHS_MAX: usize = 200;
 /// The types of the entries for which `systemd-tmpfiles --create` must create a path.
 const CREATING_TYPES: [&str; 11] = ["d", "D", "v", "q", "Q", "f", "f+", "p", "p+", "L", "L+"];
+/// An entry can only write to the files in these directories. Whether they exist depends on the kernel and the hardware.
+const KERNEL_DIRS: [&str; 2] = ["/proc/", "/sys/"];
 
 pub(in crate::restore::host) fn read() -> Result<Environment> {
     let accounts = |file| Accounts::read(file).map_err(fault::io_at("read", Path::new(file)));
@@ -61,6 +63,7 @@ fn temporary_paths(dir: &Path) -> BTreeMap<String, bool> {
             let mut words = line.split_whitespace();
             if words.next().is_some_and(|word| CREATING_TYPES.contains(&word))
                 && let Some(path) = words.next().filter(|path| path.starts_with('/'))
+                && !KERNEL_DIRS.iter().any(|prefix| path.starts_with(*prefix))
                 && paths.len() < TEMPORARY_PATHS_MAX
             {
                 paths.insert(path.to_owned(), Path::new(path).symlink_metadata().is_ok());
@@ -105,6 +108,14 @@ mod tests {
             temporary_paths(dir.path()),
             BTreeMap::from([(present, true), (absent, false)])
         );
+    }
+
+    #[test]
+    fn the_files_of_the_kernel_are_not_recorded() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = "f+ /sys/block/sda/queue/scheduler - - - - none\nf /proc/sys/vm/swappiness - - - - 1\n";
+        std::fs::write(dir.path().join("tuning.conf"), text).unwrap();
+        assert!(temporary_paths(dir.path()).is_empty());
     }
 
     #[test]
