@@ -380,7 +380,10 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             source,
             agent,
             label,
-        } => jobs::create_labelled(cx, *job, work, source, agent, label.as_ref()),
+        } => {
+            let created = jobs::create(cx, *job, work, source, agent)?;
+            jobs::label(cx, created, label.clone())
+        }
         Command::MoveJob { job, attempt, agent } => jobs::move_to(cx, *job, *attempt, agent),
         Command::FixDeadline { source, deadline } => shortfalls::record_deadline(cx, source, *deadline),
         Command::OfferJob { job, attempt } => jobs::offer(cx, *job, *attempt),

@@ -77,11 +77,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let after: Selector = after.parse()?;
             let (cluster, before) = connect_and_resolve(config_dir, &before).await?;
             let after = after.resolve(&cluster).await?;
-            if sizes {
-                return compare::run_sizes(&cluster, &before, &after, output.output).await;
-            }
             let text = text.then_some(compare::TextOptions { show_secrets });
-            compare::run(&cluster, &before, &after, text, output.output).await
+            compare::run(&cluster, &before, &after, text, sizes, output.output).await
         }
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::User(command) => user::run(&connect(config_dir).await?, command).await,

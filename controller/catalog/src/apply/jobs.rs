@@ -99,20 +99,10 @@ pub(super) fn create<R: Read>(
     save(cx, job)
 }
 
-/// Like [`create`], and labels the job. That may be a scheduled backup which the request has taken over.
-pub(super) fn create_labelled<R: Read>(
-    cx: &mut Context<'_, '_, R>,
-    id: JobId,
-    work: &JobWork,
-    source_name: &SourceRef,
-    agent: &Name,
-    label: Option<&Name>,
-) -> Outcome {
-    match create(cx, id, work, source_name, agent)? {
-        Reply::Job(mut job) if label.is_some() => {
-            job.label = label.cloned();
-            save(cx, *job)
-        }
+/// Labels the job that [`create`] has returned. That may be a scheduled backup which the request has taken over.
+pub(super) fn label<R: Read>(cx: &mut Context<'_, '_, R>, created: Reply, name: Option<Name>) -> Outcome {
+    match created {
+        Reply::Job(job) if name.is_some() => save(cx, Job { label: name, ..*job }),
         reply => Ok(reply),
     }
 }

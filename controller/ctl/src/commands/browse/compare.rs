@@ -139,15 +139,10 @@ columns! {
             .as_ref()
             .map_or_else(|| "-".into(), |s| output::bytes(s.size))
     };
-    let growth = growth::between(
-        row.before.as_ref().map_or(0, |state| state.size),
-        row.after.as_ref().map_or(0, |state| state.size),
-    );
 
     "CHANGE" => row.change,
     "PATH" => row.path,
     "DETAILS" => row.changed.join(","),
-    "GROWTH" => growth::signed(growth),
     wide:
     "SIZE" => size(&row.after),
     "OLD SIZE" => size(&row.before),
@@ -158,9 +153,21 @@ pub(crate) async fn run(
     before: &Address,
     after: &Address,
     text_options: Option<TextOptions>,
+    only_sizes: bool,
     format: Format,
 ) -> Result<()> {
-    let (before, after) = open_both(cluster, before, after).await?;
+    let opener = Opener::new(cluster).await?;
+    // Partial snapshots can be compared too.
+    let needs_complete = false;
+    let resolve = |address| cluster.resolve_to(Purpose::Examine, address, needs_complete);
+    let before = opener.open(&resolve(before).await?).await?;
+    let after = opener.open(&resolve(after).await?).await?;
+    if only_sizes {
+        let found = growth::measure(&before, &after).await?;
+        output::report(&output::rows(&found.largest, format)?);
+        message!("Total growth: {}", growth::signed(found.total));
+        return verdict(found.differences);
+    }
     let found = Collector::new();
     let rows = match text_options {
         None => {
@@ -186,43 +193,17 @@ pub(crate) async fn run(
     if hides_secrets && rows.iter().any(|row| row.text.contains(secrets::HIDDEN)) {
         message!("{}", secrets::NOTE);
     }
-    match rows.len() {
+    verdict(rows.len())
+}
+
+fn verdict(differences: usize) -> Result<()> {
+    match differences {
         0 => Ok(()),
         count => Err(findings(format!(
             "the snapshots differ in {}",
             count_of(count, "path")
         ))),
     }
-}
-
-/// `diff --sizes`.
-pub(crate) async fn run_sizes(
-    cluster: &Cluster,
-    before: &Address,
-    after: &Address,
-    format: Format,
-) -> Result<()> {
-    let (before, after) = open_both(cluster, before, after).await?;
-    let found = growth::measure(&before, &after).await?;
-    output::report(&output::rows(&found.largest, format)?);
-    match found.differences {
-        0 => Ok(()),
-        count => Err(findings(format!(
-            "the snapshots differ in {}; total growth: {}",
-            count_of(count, "path"),
-            growth::signed(found.total)
-        ))),
-    }
-}
-
-async fn open_both(cluster: &Cluster, before: &Address, after: &Address) -> Result<(Snapshot, Snapshot)> {
-    let opener = Opener::new(cluster).await?;
-    // Partial snapshots can be compared too.
-    let needs_complete = false;
-    let resolve = |address| cluster.resolve_to(Purpose::Examine, address, needs_complete);
-    let before = opener.open(&resolve(before).await?).await?;
-    let after = opener.open(&resolve(after).await?).await?;
-    Ok((before, after))
 }
 
 /// Lists the differences together with the changed lines of text files.

@@ -20,7 +20,7 @@ pub(crate) struct Growth {
     /// The change of the total size, in bytes.
     pub total: i64,
     /// The number of paths that differ in any way.
-    pub differences: u64,
+    pub differences: usize,
     /// The directories that contain the last file, outermost first.
     open: Vec<Directory>,
 }
@@ -69,19 +69,9 @@ pub(crate) async fn measure(before: &Snapshot, after: &Snapshot) -> Result<Growt
     Ok(found)
 }
 
-/// The change from one size to another.
-pub(super) fn between(before: u64, after: u64) -> i64 {
-    let clamped = |size: u64| i64::try_from(size).unwrap_or(i64::MAX);
-    clamped(after) - clamped(before)
-}
-
 /// Formats a change of size, such as `+1.5 KiB`.
 pub(crate) fn signed(growth: i64) -> String {
-    let sign = match growth {
-        ..0 => "-",
-        0 => "",
-        1.. => "+",
-    };
+    let sign = if growth < 0 { '-' } else { '+' };
     format!("{sign}{}", output::bytes(growth.unsigned_abs()))
 }
 
@@ -100,16 +90,16 @@ impl Growth {
     /// Sums up the files, because a directory whose own attributes are unchanged is not reported as a difference.
     fn add(&mut self, difference: &Difference) {
         let size = |entry: &Entry| match entry.kind {
-            EntryKind::File { size, .. } => size,
+            EntryKind::File { size, .. } => i64::try_from(size).unwrap_or(i64::MAX),
             _ => 0,
         };
         self.differences += 1;
         match difference {
-            Difference::Added(added) => self.add_file(&added.path, between(0, size(&added.entry))),
-            Difference::Removed(removed) => self.add_file(&removed.path, between(size(&removed.entry), 0)),
+            Difference::Added(added) => self.add_file(&added.path, size(&added.entry)),
+            Difference::Removed(removed) => self.add_file(&removed.path, -size(&removed.entry)),
             Difference::Changed {
                 path, before, after, ..
-            } => self.add_file(path, between(size(before), size(after))),
+            } => self.add_file(path, size(after) - size(before)),
         }
     }
 
@@ -221,8 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_have_a_sign_and_do_not_overflow() {
-        assert_eq!([1536, 0, -5].map(signed), ["+1.5 KiB", "0 B", "-5 B"]);
-        assert_eq!(between(u64::MAX, 0), -i64::MAX);
+    fn changes_have_a_sign() {
+        assert_eq!([1536, 0, -5].map(signed), ["+1.5 KiB", "+0 B", "-5 B"]);
     }
 }
