@@ -236,12 +236,10 @@ impl ServiceResponse {
     pub fn explanation(&self) -> String {
         let hint = match (self.status, self.code.as_str()) {
             _ if self.is_archived() => "",
-            _ if self.is_foreign() => {
-                "; check that the service is running, and `endpoint` in the credentials file"
-            }
+            _ if self.is_foreign() => "; check that the service is running, and the setting `endpoint`",
             (_, "RequestTimeTooSkewed") => "; correct this host's clock",
             (_, "ExpiredToken" | "InvalidToken") => "; renew the temporary credentials",
-            (_, "InvalidStorageClass") => "; check `storage_class` in the credentials file",
+            (_, "InvalidStorageClass") => "; check the setting `storage_class`",
             (404, _) => "; check the bucket name, and set `virtual_hosted = true` if `endpoint` contains it",
             (300..=399, _) | (_, "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException") => {
                 let region = self
@@ -249,14 +247,12 @@ impl ServiceResponse {
                     .as_ref()
                     .map(|region| format!("the bucket is in region {region}: "));
                 return format!(
-                    "{}; {}check `endpoint` and `region` in the credentials file",
+                    "{}; {}check the settings `endpoint` and `region`",
                     self.summary(),
                     region.unwrap_or_default()
                 );
             }
-            (401 | 403, _) => {
-                "; check the keys in the credentials file, and their permission to list, read, write and delete"
-            }
+            (401 | 403, _) => "; check the keys, and their permission to list, read, write and delete",
             _ => "",
         };
         self.summary() + hint

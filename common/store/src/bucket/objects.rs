@@ -222,7 +222,7 @@ impl ObjectBucket {
         let (kind, reason) = match response.status {
             401 | 403 => (
                 ErrorKind::Denied,
-                response.summary() + "; check the keys in the credentials file, and their permissions",
+                response.summary() + "; check the keys, and their permissions",
             ),
             404 => (ErrorKind::NotFound, response.explanation()),
             _ if response.is_transient() => (ErrorKind::Unavailable, response.explanation()),

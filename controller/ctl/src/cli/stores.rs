@@ -26,8 +26,8 @@ pub(crate) enum StoreCommand {
     Test(Box<TestStoreArgs>),
     /// Replace the credentials of a bucket or SSH server.
     ///
-    /// Replaces all bucket options, so repeat those that still apply, such as --region. If the test fails, the old
-    /// credentials remain in use.
+    /// Other settings, such as the region, are retained unless an option changes them or --unset removes them. If the
+    /// test fails, the old credentials remain in use.
     Credentials(Box<StoreCredentialsArgs>),
     /// Move the primary store to a bucket, or back to the controllers' directories.
     ///

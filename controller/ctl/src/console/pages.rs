@@ -56,6 +56,6 @@ pub(super) fn routes(restores: Arc<restore::Runs>, undos: Arc<undo::Runs>) -> Ro
         .merge(channels::routes())
         .merge(files::routes())
         .merge(settings::routes())
-        .merge(restore::routes(restores))
+        .merge(restore::routes(restores, Arc::clone(&undos)))
         .merge(undo::routes(undos))
 }

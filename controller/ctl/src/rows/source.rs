@@ -30,7 +30,7 @@ row! {
         /// Set if the host was deleted: the time at which the snapshots that the source's policy created expire.
         #[serde(skip_serializing_if = "Option::is_none")]
         kept_until: Option<String>,
-        snapshots: u64,
+        pub(crate) snapshots: u64,
         pub(crate) latest_snapshot: Option<SnapshotId>,
         latest_at: Option<String>,
         running_job: Option<JobId>,

@@ -22,7 +22,7 @@ impl ToleranceRow {
     /// Formats the tolerance's line in `status`.
     pub(crate) fn line(&self) -> String {
         let mut text = match self.current {
-            0 => "no controller can be lost".to_owned(),
+            0 => "losing one controller can stop backups".to_owned(),
             count => format!("{} can be lost", count_of(u64::from(count), "controller")),
         };
         if self.current < self.design {

@@ -157,7 +157,8 @@ impl SnapshotChoice {
                 ));
             }
             let advice = if has_choice && !self.is_decided {
-                "; to choose in advance, set `if_suspect: newest` or `if_suspect: last-good` in the step"
+                "; to choose in advance, set `if_suspect: newest` or `if_suspect: last-good` in the step \
+                 (for `host recover`, --accept-suspect selects the newest)"
             } else {
                 ""
             };

@@ -191,12 +191,12 @@ fn hidden_faults_are_reported(world: &mut World) {
     let cluster = &world.scenario.cluster;
     let text = cluster.ctl(["cluster", "status"]).ok().text();
     assert!(
-        text.contains("no controller can be lost (designed for 1)"),
+        text.contains("losing one controller can stop backups (designed for 1)"),
         "{text}"
     );
     let page = Console::start(cluster).get("/cluster").text();
     assert!(
-        page.contains("No controller can be lost") && page.contains("MiB"),
+        page.contains("Losing one controller can stop backups") && page.contains("MiB"),
         "{page}"
     );
     wait::until("the check to fail", || {

@@ -19,6 +19,7 @@ pub use holdfast_redis::KIND;
 pub use holdfast_restore::replay::{RECOVERED_UNTIL, ReplayOptions};
 pub use increment::position_of;
 pub use keys::KeySelection;
+pub(crate) use keys::WRITER_ADVICE;
 pub use modules::{MODULES_REMEDY, module_problem};
 pub use program::{Program, installed_programs};
 

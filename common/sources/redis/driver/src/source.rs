@@ -12,7 +12,7 @@ mod modules;
 
 use crate::{
     config::SECTIONS,
-    restore::{Options, RedisRestorer},
+    restore::{Options, RedisRestorer, WRITER_ADVICE},
 };
 use async_trait::async_trait;
 use capture::Backup;
@@ -155,7 +155,11 @@ fn with_login_advice(error: Fault, instance: &InstanceConfig) -> Fault {
 pub fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
     let into = server.map(|name| match instance(config, name)? {
         instance if instance.allow_restore => Ok(instance.clone()),
-        _ => Err(restore_not_allowed("redis", name)),
+        _ => {
+            let mut refusal = restore_not_allowed("redis", name);
+            refusal.message = format!("{}; {WRITER_ADVICE}", refusal.message);
+            Err(refusal)
+        }
     });
     Ok(RedisRestorer {
         options,

@@ -12,6 +12,32 @@ pub(in crate::console) struct Person {
     pub(in crate::console) can_audit: bool,
 }
 
+/// The links and buttons that a visitor is offered. The controller still checks every request.
+#[derive(Clone, Copy)]
+pub(in crate::console) struct Rights {
+    pub(in crate::console) can_operate: bool,
+    pub(in crate::console) can_audit: bool,
+    pub(in crate::console) can_administer: bool,
+}
+
+impl Rights {
+    pub(in crate::console) fn of_role(role: &str) -> Self {
+        Self {
+            can_operate: matches!(role, "admin" | "operator"),
+            can_audit: matches!(role, "admin" | "auditor"),
+            can_administer: role == "admin",
+        }
+    }
+
+    pub(in crate::console) fn of_person(person: &Person) -> Self {
+        Self {
+            can_operate: person.can_operate,
+            can_audit: person.can_audit,
+            can_administer: false,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::console) enum Decision {
     Allowed,

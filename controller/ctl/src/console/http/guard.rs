@@ -74,7 +74,7 @@ async fn admit(
 ) -> Result<Response, Failure> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     match &console.mode {
-        Mode::Personal(_) => check_origin(request.headers(), is_read)?,
+        Mode::Personal(..) => check_origin(request.headers(), is_read)?,
         Mode::Shared(shared) => shared.check_origin(request.headers(), is_read)?,
     }
 
@@ -92,10 +92,10 @@ async fn admit(
     }
 
     let visitor = match &console.mode {
-        Mode::Personal(session) if request.method() == Method::GET && request.uri().path() == "/login" => {
+        Mode::Personal(session, _) if request.method() == Method::GET && request.uri().path() == "/login" => {
             return sign_in(session, request.uri().query());
         }
-        Mode::Personal(session) => enter_session(session, &mut request)?,
+        Mode::Personal(session, _) => enter_session(session, &mut request)?,
         Mode::Shared(shared) => shared.identify(request.headers())?,
     };
     let decision = visitor.person.as_ref().map_or(Decision::Allowed, |person| {

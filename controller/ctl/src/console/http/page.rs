@@ -1,7 +1,7 @@
 //! The state that requests share, and the extractor through which a handler uses it.
 
 use super::{
-    access::Person,
+    access::{Person, Rights},
     failure::{Failure, Reply},
     session::Session,
     shared::Shared,
@@ -32,7 +32,7 @@ pub(in crate::console) struct Console {
 
 /// How the console authenticates requests.
 pub(in crate::console) enum Mode {
-    Personal(Session),
+    Personal(Session, Rights),
     Shared(Box<Shared>),
 }
 
@@ -135,8 +135,8 @@ impl Page {
     }
 
     /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. It
-    /// uses `is_shared`, `can_operate` and `can_audit` to omit the links and buttons that the visitor cannot use. A
-    /// value named `refresh` reloads the page after that many seconds, unless the user has turned that off.
+    /// uses `is_shared`, `can_restore` and the fields of [`Rights`] to omit the links and buttons that the visitor cannot
+    /// use. A value named `refresh` reloads the page after that many seconds, unless the user has turned that off.
     pub(in crate::console) fn render(&self, template: &str, values: Value) -> Reply {
         Ok(self.html(template, values)?)
     }
@@ -170,12 +170,18 @@ impl Page {
                 cluster.context.tls.identity().name.to_string(),
             ),
         };
+        let rights = match (&self.console.mode, person) {
+            (Mode::Personal(_, rights), _) => *rights,
+            (Mode::Shared(_), person) => person.map_or_else(|| Rights::of_role("viewer"), Rights::of_person),
+        };
         let values = context! {
             base => self.visitor.base.clone(),
             csrf => self.visitor.csrf.clone(),
             is_shared => self.is_shared(),
-            can_operate => person.is_none_or(|person| person.can_operate),
-            can_audit => person.is_none_or(|person| person.can_audit),
+            can_operate => rights.can_operate,
+            can_restore => rights.can_operate && !self.is_shared(),
+            can_audit => rights.can_audit,
+            can_administer => rights.can_administer,
             here => self.here.clone(),
             now => format::now(),
             theme => self.theme.name(),

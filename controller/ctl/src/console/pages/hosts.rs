@@ -17,6 +17,7 @@ use holdfast_core::{Name, Result, fault::invalid};
 use holdfast_net::client::are_loopback;
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 const PAGE_SIZE: usize = 25;
 
@@ -38,6 +39,16 @@ pub(super) struct Fields {
     vault: String,
 }
 
+/// The options of `host recover` that change its preview.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Recovery {
+    name: String,
+    /// Sources, separated by commas or spaces.
+    omit: String,
+    accept_suspect: String,
+}
+
 /// Lists the hosts, the disconnected ones first.
 pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
     let cluster = page.cluster();
@@ -47,6 +58,14 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
         status::fetch_with_certificates(cluster)
     );
     let (mut agents, sources, needle) = (agents?, sources?, filter.q.trim().to_lowercase());
+    let known: BTreeSet<&str> = agents.iter().map(|agent| agent.name.as_str()).collect();
+    let deleted: BTreeSet<String> = sources
+        .iter()
+        .filter(|source| source.snapshots > 0 && !known.contains(source.name.agent.as_str()))
+        .map(|source| source.name.agent.to_string())
+        .filter(|name| name.to_lowercase().contains(&needle))
+        .collect();
+    let deleted: Value = deleted.into_iter().collect();
     agents.retain(|agent| agent.name.to_lowercase().contains(&needle));
     agents.sort_by_key(|agent| agent.connected);
     let rows = Paged::of(agents, filter.page, PAGE_SIZE).map(|agent| {
@@ -60,21 +79,23 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
     });
     page.render(
         "hosts.html",
-        context! { rows => Serde(rows), status => section(status), q => filter.q },
+        context! { rows => Serde(rows), deleted, status => section(status), q => filter.q },
     )
 }
 
-pub(super) async fn show_recovery(page: Page, Query(fields): Query<Fields>) -> Reply {
+pub(super) async fn show_recovery(page: Page, Query(fields): Query<Recovery>) -> Reply {
     let name: Name = fields.name.parse().map_err(invalid)?;
-    let (cluster, command) = (
-        page.cluster().for_request(),
-        CommandLine::new("host recover", &[name.as_str()]),
-    );
+    let cluster = page.cluster().for_request();
+    let mut command = CommandLine::new("host recover", &[name.as_str()]);
+    for source in fields.omit.split([',', ' ']) {
+        command.option("omit", source);
+    }
+    command.flag("accept-suspect", !fields.accept_suspect.is_empty());
     let args = command.parse()?;
     let survey = section(Survey::take(&cluster, &args, 0).await);
     page.render(
         "host_recovery.html",
-        context! { name => fields.name, survey, command => command.text(&cluster) },
+        context! { name => name.to_string(), fields => Serde(&fields), survey, command => command.text(&cluster) },
     )
 }
 

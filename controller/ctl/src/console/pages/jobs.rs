@@ -11,8 +11,12 @@ use crate::{
 use axum::{Form, extract::Query};
 use futures::future::join_all;
 use holdfast_core::{
-    JobId, Result,
+    Code, JobId, Result,
     fault::{denied, unavailable},
+};
+use holdfast_job::{
+    finding::Finding,
+    undo::{Item, Outcome},
 };
 use holdfast_net::status::from_status;
 use holdfast_proto::{job_state, v1};
@@ -96,7 +100,9 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
         recent.jobs.into_iter().partition(JobRow::is_over);
     if filter.problems {
         finished.retain(|job| {
-            job.state != job_state::SUCCEEDED || job.trouble().is_some() || !job.findings.is_empty()
+            job.state != job_state::SUCCEEDED
+                || job.trouble().is_some()
+                || job.findings.iter().any(is_problem)
         });
     }
     active.sort_by_key(|job| job.state != job_state::RUNNING);
@@ -116,7 +122,11 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
 }
 
 pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Selection>) -> Reply {
-    let view = retry(|| fetch_job_view(page.cluster(), id)).await?;
+    let mut view = retry(|| fetch_job_view(page.cluster(), id)).await?;
+    let is_preview = view.job.work != "undo";
+    let mut findings = view.job.findings.iter();
+    let undo = findings.find_map(|finding| undo_outcome(finding, is_preview));
+    view.job.findings.retain(|finding| !is_json(finding));
     // A partial backup's unreadable paths are recorded with its snapshot. If the snapshot has been removed, none are
     // shown.
     let is_partial_backup = view.job.kind == "backup" && view.job.state == job_state::PARTIAL;
@@ -129,9 +139,60 @@ pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Sele
             .unwrap_or_default(),
         _ => Vec::new(),
     };
-    let values =
-        context! { view => Value::from(Serde(view)), unread => Value::from(Serde(unreadable_paths)), paused };
+    let values = context! {
+        view => Value::from(Serde(view)),
+        unread => Value::from(Serde(unreadable_paths)),
+        undo => Value::from(Serde(undo)),
+        paused,
+    };
     page.render("job.html", values)
+}
+
+/// Whether the text of a finding is meant for programs.
+fn is_json(finding: &Finding) -> bool {
+    matches!(
+        finding.code(),
+        Code::UndoReport | Code::UndoCounts | Code::RestoredSelection
+    )
+}
+
+/// Whether a finding does more than describe the job's result.
+fn is_problem(finding: &Finding) -> bool {
+    let is_result = matches!(
+        finding.code(),
+        Code::Result
+            | Code::Plan
+            | Code::ExtraPaths
+            | Code::Production
+            | Code::RecoveryPoint
+            | Code::RestoredItem
+            | Code::UndoRestored
+    );
+    !(is_result || finding.is_note() || is_json(finding))
+}
+
+/// What an undo changed or would change, if this finding reports it. The report of a search for events does not.
+fn undo_outcome(finding: &Finding, is_preview: bool) -> Option<Outcome> {
+    match finding.code() {
+        Code::UndoReport => serde_json::from_str(&finding.why).ok(),
+        Code::UndoCounts => {
+            let [restored, already_undone, conflicts] =
+                serde_json::from_str::<[u64; 3]>(&finding.why).ok()?;
+            let files = Item {
+                name: "Files".into(),
+                restored,
+                already_undone,
+                conflicts,
+                ..Item::default()
+            };
+            Some(Outcome {
+                items: vec![files],
+                is_committed: !is_preview,
+                ..Outcome::default()
+            })
+        }
+        _ => None,
+    }
 }
 
 pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selection>) -> Reply {
@@ -187,4 +248,39 @@ async fn fetch_job_view(cluster: &Cluster, id: JobId) -> Result<JobView> {
         }),
         ..JobRow::try_from(job)?.into()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_job::undo::Report;
+
+    fn finding(code: Code, why: &str) -> Finding {
+        Finding {
+            code: Some(code),
+            ..Finding::problem("subject", why, "")
+        }
+    }
+
+    #[test]
+    fn the_result_of_a_job_is_not_a_problem() {
+        for code in [Code::Result, Code::Plan, Code::Note, Code::UndoReport] {
+            assert!(!is_problem(&finding(code, "")), "{code:?}");
+        }
+        for code in [Code::Problem, Code::Warning, Code::Anomaly, Code::MetadataRefused] {
+            assert!(is_problem(&finding(code, "")), "{code:?}");
+        }
+    }
+
+    #[test]
+    fn both_reports_of_an_undo_are_read() {
+        let files = undo_outcome(&finding(Code::UndoCounts, "[5, 1, 2]"), false).unwrap();
+        assert_eq!([files.changed(), files.conflicts()], [5, 2]);
+        let report = serde_json::to_string(&Report::from(files.clone())).unwrap();
+        assert_eq!(
+            undo_outcome(&finding(Code::UndoReport, &report), false),
+            Some(files)
+        );
+        assert_eq!(undo_outcome(&finding(Code::UndoReport, "{}"), false), None);
+    }
 }

@@ -25,9 +25,12 @@ use fields::Fields;
 use minijinja::context;
 use std::sync::Arc;
 
-pub(super) fn routes(runs: Arc<Runs>) -> Router {
+pub(super) fn routes(runs: Arc<Runs>, undos: Arc<super::undo::Runs>) -> Router {
     Router::new()
-        .route("/restores", get(list::show))
+        .route(
+            "/restores",
+            get(list::show).with_state((Arc::clone(&runs), undos)),
+        )
         .route("/restore", get(show_form))
         .route("/restore/preview", post(create_preview))
         .route("/restore/{id}", get(show))

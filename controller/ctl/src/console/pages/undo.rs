@@ -62,6 +62,15 @@ impl Fields {
 
     fn command(&self) -> Result<CommandLine> {
         let (source, event) = self.operands()?;
+        let is_set = |value: &str| !value.trim().is_empty();
+        if is_set(&self.into) && is_set(&self.agent) {
+            return Err(invalid("Enter either a server or an agent."));
+        }
+        if !is_set(&self.into) && (is_set(&self.password_file) || is_set(&self.tls_ca_file)) {
+            return Err(invalid(
+                "A password file and CA certificates apply only if you enter a server.",
+            ));
+        }
         let mut command = CommandLine::new("undo", &[&source.to_string(), &event.to_string()]);
         command.option("into", self.into.trim());
         command.option("password-file", self.password_file.trim());
@@ -131,10 +140,11 @@ async fn show_form(page: Page, State(runs): State<Arc<Runs>>, Query(mut fields):
 }
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
-    let (command, form) = (fields.command()?, fields.view()?);
-    let view = context! { command => command.text(page.cluster()), ..form.clone() };
-    let started =
-        (command.parse::<UndoArgs>()).and_then(|args| runs.preview(page.cluster().for_request(), args, view));
+    let form = fields.view()?;
+    let started = fields.command().and_then(|command| {
+        let view = context! { command => command.text(page.cluster()), ..form.clone() };
+        runs.preview(page.cluster().for_request(), command.parse::<UndoArgs>()?, view)
+    });
     match started {
         Ok(id) => page.redirect(&format!("/undo/{id}")),
         Err(fault) => page.refuse(

@@ -37,12 +37,16 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
         "web1/lost is not recovered",
         "host recover web1",
     ]);
+    let omitted = page(&console, "/hosts/recover?name=web1&omit=lost&accept_suspect=on");
+    let omitted = omitted.shows(&["host recover web1 --omit lost --accept-suspect"]);
+    assert!(!omitted.text().contains("web1/lost is not recovered"));
     let _ = page(&console, "/hosts?q=mail").shows(&["No host matches"]);
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 
     everything_becomes_protected(&cluster, &console);
     a_partial_job_names_its_paths(&cluster, &console);
 
+    cluster.kill_agent("web1");
     cluster.stop_controller();
     let response = console
         .get("/")
@@ -52,6 +56,11 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     cluster.start_controller(None);
     cluster.wait_ready();
     let _ = page(&console, "/").shows(&["web1/good"]);
+    let hosts = page(&console, "/hosts").shows(&["Last seen"]);
+    assert!(!hosts.text().contains("Last seen –"), "{}", hosts.text());
+
+    let _ = cluster.ctl(["delete", "agent", "web1", "--yes"]).ok();
+    let _ = page(&console, "/hosts").shows(&["Deleted hosts that have backups Recover web1"]);
 }
 
 /// Requests a page, and checks the rules that apply to all pages.
@@ -211,4 +220,9 @@ fn a_failed_backup_is_shown_before_the_source_is_at_risk() {
     for path in ["/", "/source?source=web1/data"] {
         assert!(!page(&console, path).text().contains(FAILED), "{path}");
     }
+
+    // The loss of the only directory is a risk at once.
+    fs::rename(&root, allowed.join("moved")).unwrap();
+    back_up(&cluster, &console, "web1/data", "failed");
+    let _ = page(&console, "/source?source=web1/data").shows(&["This source is at risk"]);
 }

@@ -172,6 +172,9 @@ fn agent_restores_only_to_allowed_targets(
     let _ = start_and_wait(console, &preview_docs(console, docs, on_agent, &[agent]).0)
         .shows(&["Restore succeeded", "Show job"]);
     assert_eq!(read(&on_agent.join("a")), "the second");
+    let list = console.get("/restores").shows(&["Started in this console"]);
+    assert!(!list.text().contains("Sent to the agent"), "{}", list.text());
+    let _ = console.get("/jobs").shows(&["Dry run"]);
     let outside = cluster.dir().join("outside");
     let (address, page) = preview_docs(console, docs, &outside, &[agent]);
     let _ = page.shows(&[

@@ -17,10 +17,25 @@ fn pages_follow_the_role_and_a_second_person_approves() {
     let viewer = Console::start_for_new_user(&cluster, "vera", &["--role", "viewer", "--vault", "web1"]);
     let second = Console::start_for_new_user(&cluster, "bob", &["--role", "admin"]);
 
-    for path in ["/", "/source?source=web1/data", "/jobs", "/hosts", "/restores"] {
+    for path in ["/", "/source?source=web1/data", "/jobs", "/hosts"] {
         let response = viewer.get(path).expect(200).shows(&["web1"]);
         assert!(!response.html().contains("hidden1"), "{path}");
+        for action in [
+            "/restore?",
+            "/files",
+            "/settings/",
+            "/hosts/",
+            "/channels",
+            "/audit",
+        ] {
+            let target = format!("{}{action}", viewer.base);
+            let is_offered = response.links().iter().any(|link| link.starts_with(&target));
+            assert!(!is_offered, "{path} offers {action}");
+        }
+        assert!(!response.text().contains("Back up now"), "{path}");
     }
+    let restores = viewer.get("/restores").shows(&["Your role cannot restore"]);
+    assert!(!restores.html().contains("hidden1"));
     let infrastructure = viewer.get("/cluster").shows(&["Background tasks Not permitted"]);
     assert!(!infrastructure.html().contains("hidden1"));
     let _ = viewer.get("/channels").expect(403).shows(&["Not permitted"]);

@@ -33,6 +33,17 @@ fn undo_the_rest(console: &Console, fields: &[(&str, &str)]) {
     let _ = page.shows(&["The event was undone"]);
 }
 
+fn the_undo_is_listed_and_described(console: &Console) {
+    let list = console.get("/restores");
+    let links = list
+        .shows(&["Started in this console", "Undo 1", "Undone"])
+        .links();
+    let newest = links.iter().find(|link| link.contains("/job?id=")).unwrap();
+    let job = console.get(newest).shows(&["Undo of", "Changes Name Restored"]);
+    assert!(!job.text().contains("is_committed"), "{}", job.text());
+    let _ = console.get("/jobs").shows(&["Undo preview"]);
+}
+
 #[test]
 fn an_incident_is_previewed_and_undone_once() {
     let shop = Shop::start(
@@ -56,6 +67,9 @@ fn an_incident_is_previewed_and_undone_once() {
     let (page, address) = settled(&viewer, viewer.post("/undo/preview", &fields));
     let _ = page.shows(&["Not permitted"]);
     let _ = viewer.post(&format!("{address}/start"), &[]).expect(409);
+
+    let refused = console.submit(&form, &[("password_file", "/password")]);
+    let _ = refused.expect(400).shows(&["only if you enter a server"]);
 
     // A conflict prevents the confirmation.
     let (page, address) = settled(&console, console.submit(&form, &[("into", &url)]));
@@ -134,7 +148,9 @@ fn the_rest_of_an_undo_on_an_agent_follows_as_advised() {
     // The button undoes only the conflict that is left.
     shop.sql("DELETE FROM users WHERE id IN (1, 2)");
     shop.world.archive_all();
-    undo_the_rest(&Console::start(cluster), &[]);
+    let console = Console::start(cluster);
+    undo_the_rest(&console, &[]);
+    the_undo_is_listed_and_described(&console);
     assert_eq!(first_rows(), "2old");
     let events = shop.events(&[]);
     assert!(events[0]["undone_at"].is_string(), "{events:?}");

@@ -12,9 +12,9 @@ pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
 
-use super::{DataDir, wal::replay_end};
+use super::{DataDir, plan::owner_view::OwnerView, wal::replay_end};
 use crate::restore::error::{PostgresError, program_dirs::package_bin_dirs};
-use holdfast_core::limits::PG_HISTORY_MAX;
+use holdfast_core::{fault::denied, limits::PG_HISTORY_MAX};
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
 use holdfast_process::{Network, RunAs};
 use holdfast_restore::{RestoreError, Result, error::io_error};
@@ -436,6 +436,14 @@ fn pg_ctl_stderr(pg_ctl: &mut Child) -> String {
 
 /// The error for a server that exited during its start, with the end of its log.
 fn start_failure(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) -> RestoreError {
+    let has_log = start.dir.join(LOG).symlink_metadata().is_ok();
+    if !has_log && !OwnerView::of(dir.owner()).can_write_in(&start.dir) {
+        return RestoreError::Fault(denied(format!(
+            "the restored server did not start, because the owner of its data cannot enter or write to {}; restore to \
+             a directory whose parents that user can enter",
+            start.dir.display()
+        )));
+    }
     let (log, output) = logs.collected(dir, &start.dir).unwrap_or_else(|| {
         let output = logs
             .printed(dir)
@@ -506,6 +514,27 @@ mod tests {
         let branch = branch_point(dir, timeline(10)).unwrap().unwrap();
         assert_eq!(branch.reason, "before 2026-11-27");
         assert_eq!(branch.left_at.to_string(), "0/5000148");
+    }
+
+    #[test]
+    fn an_inaccessible_directory_is_reported_instead_of_its_log() {
+        use std::os::unix::fs::{PermissionsExt as _, chown};
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path();
+        // This has an effect only for root, to whom modes do not apply.
+        let _ = chown(path, Some(1234), Some(1234));
+        let dir = DataDir::open(path).unwrap();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o500)).unwrap();
+        let start = Start {
+            dir: path.into(),
+            major: 15,
+            options: None,
+            until: Until::Ready,
+            network: Network::None,
+            for_others: false,
+        };
+        let text = start_failure(&start, &dir, &StartLog::default(), "").to_string();
+        assert!(text.contains("cannot enter") && !text.contains(LOG), "{text}");
     }
 
     #[test]

@@ -22,6 +22,9 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 pub(super) const PIPELINE_LEN: usize = 128;
 /// Keys need this fraction more memory than `MEMORY USAGE` reports, for hash tables and buffers.
 const MEMORY_MARGIN_DIVISOR: u64 = 4;
+/// What a restore into a running server requires of its user.
+pub(crate) const WRITER_ADVICE: &str = "the server's user needs `+select +restore +exists` and access to the keys, which \
+ the user that `protect` creates does not have; to revert a flush, use Undo, or the command that `holdfastctl events` prints";
 
 /// Selects the keys to restore.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -73,9 +76,11 @@ pub(super) fn restore(
         counts.expired += server.expired_keys;
         // Loading can outlast the target's idle timeout, so the connections are opened afterwards.
         let mut target = Target::connect(&client)?;
-        target.check_memory(&mut server.connection, selection)?;
+        let checked = target.check_memory(&mut server.connection, selection);
+        checked.map_err(explain_denial)?;
         let evictions = target.evictions()?;
-        target.copy(&mut server.connection, selection, dry_run, &mut counts)?;
+        let written = target.copy(&mut server.connection, selection, dry_run, &mut counts);
+        written.map_err(explain_denial)?;
         if !dry_run {
             target.refuse_evictions(&evictions)?;
         }
@@ -133,6 +138,13 @@ pub(super) fn restore(
         .into(),
         ..Report::default()
     })
+}
+
+fn explain_denial(error: RedisError) -> RedisError {
+    match error.kind() {
+        ErrorKind::Denied => error.with_advice(WRITER_ADVICE),
+        _ => error,
+    }
 }
 
 /// Refuses a target that cannot load the snapshot's data. Then selects the program for the temporary server, whose
@@ -210,8 +222,15 @@ impl Target {
     }
 
     fn select(&mut self, database: u32) -> Result<(), RedisError> {
-        self.connections.iter_mut().try_for_each(|connection| connection.query(cmd("SELECT").arg(database)))
-            .map_err(|error| error.with_advice(&format!("the snapshot has matching keys in database {database}; --database restores a single database")))
+        let mut connections = self.connections.iter_mut();
+        let selected =
+            connections.try_for_each(|connection| connection.query::<()>(cmd("SELECT").arg(database)));
+        selected.map_err(|error| match error.kind() {
+            ErrorKind::Denied => error,
+            _ => error.with_advice(&format!(
+                "the snapshot has matching keys in database {database}; --database restores a single database"
+            )),
+        })
     }
 
     /// The `evicted_keys` counter of each server that evicts keys at its memory limit, by address.
@@ -325,5 +344,17 @@ impl Target {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_that_cannot_write_is_pointed_to_undo() {
+        let explained = |code| explain_denial(RedisError::rejected("host", "RESTORE", code, "")).to_string();
+        assert!(explained("NOPERM").ends_with(WRITER_ADVICE));
+        assert!(!explained("OOM").contains(WRITER_ADVICE));
     }
 }

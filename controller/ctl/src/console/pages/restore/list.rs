@@ -1,6 +1,6 @@
 //! The page on which a restore begins, and which lists the running and past restores.
 
-use super::runs::Runs;
+use super::{super::undo, runs::Runs};
 use crate::{
     commands::apply,
     console::{
@@ -27,7 +27,7 @@ pub(super) struct Selection {
 
 pub(super) async fn show(
     page: Page,
-    State(runs): State<Arc<Runs>>,
+    State((runs, undos)): State<(Arc<Runs>, Arc<undo::Runs>)>,
     Query(selection): Query<Selection>,
 ) -> Reply {
     let cluster = page.cluster();
@@ -37,6 +37,12 @@ pub(super) async fn show(
         query::recent_jobs(cluster, None, 0, history::PAGES_MAX)
     );
     let sources: Value = sources?.iter().map(|source| source.name.to_string()).collect();
+    let runs = runs.started(
+        recent
+            .as_ref()
+            .map(|recent| recent.jobs.as_slice())
+            .unwrap_or_default(),
+    );
 
     let jobs = recent.map(|mut recent| {
         recent
@@ -47,6 +53,6 @@ pub(super) async fn show(
     });
     page.render(
         "restores.html",
-        context! { sources, jobs => section(jobs), runs => runs.started() },
+        context! { sources, jobs => section(jobs), runs, undos => undos.list() },
     )
 }

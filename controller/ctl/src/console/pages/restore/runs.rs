@@ -1,9 +1,10 @@
 //! The previews and restores since the console started, and their states. They are kept only in memory.
 
 use super::{preview::Preview, task::Task};
+use crate::rows::JobRow;
 use holdfast_core::{ErrorKind, Fault, JobId, Result, fault::not_found};
 use holdfast_restore::Progress;
-use minijinja::{Value, context};
+use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -138,22 +139,28 @@ impl Runs {
         }
     }
 
-    /// The template values of the runs that were started, newest first.
-    pub(super) fn started(&self) -> Value {
+    /// The template values of the runs that were started, newest first. `jobs` has the states of those on agents.
+    pub(super) fn started(&self, jobs: &[JobRow]) -> Value {
         let runs = self.0.lock();
         let started = runs.iter().rev().filter_map(|(id, run)| {
             let mut outcome = None;
+            let mut job = None;
             let state = match &run.state {
                 State::Previewed(..) | State::Expired => return None,
                 State::Running(_) => "Running",
                 State::NeedsApproval(..) => "Needs approval",
-                State::Submitting | State::Submitted(_) => "Sent to the agent",
+                State::Submitting => "Submitting",
+                State::Submitted(submitted) => {
+                    job = jobs.iter().find(|row| row.id == *submitted);
+                    "Sent to the agent"
+                }
                 State::Finished(values) => {
                     outcome = Some(values.clone());
                     "Ended"
                 }
             };
-            Some(context! { id => *id, state, outcome, preview => run.preview.clone() })
+            let job = Value::from(Serde(job));
+            Some(context! { id => *id, state, outcome, job, preview => run.preview.clone() })
         });
         started.collect()
     }

@@ -13,10 +13,20 @@ const AGENT_PARENT: &str = "/var/lib/holdfast-restore";
 pub(super) fn propose(source: &SourceRef) -> Value {
     let time = format::date(format::now(), "%Y%m%d-%H%M%S");
     let name = format!("{}-{}-{time}", source.agent, source.source);
-    let home = std::env::var("HOME").ok().filter(|home| home.starts_with('/'));
+    let home = std::env::var("HOME").unwrap_or_default();
+    let parent = local_parent(&home, rustix::process::geteuid().is_root());
     context! {
-        local => format!("{}/{name}", home.as_deref().unwrap_or(AGENT_PARENT).trim_end_matches('/')),
+        local => format!("{parent}/{name}"),
         agent => format!("{AGENT_PARENT}/{name}"),
+    }
+}
+
+/// Root starts a restored server as the owner of its data, who cannot enter root's home directory.
+fn local_parent(home: &str, is_root: bool) -> &str {
+    if is_root || !home.starts_with('/') {
+        AGENT_PARENT
+    } else {
+        home.trim_end_matches('/')
     }
 }
 
@@ -37,4 +47,16 @@ pub(super) fn in_place(snapshot: &Snapshot, source: &SourceRef, target: &str) ->
     let parts = roots.into_iter().filter(|root| names(root).starts_with(&target));
     let parts = parts.map(|root| context! { name => shown(root), key => encode_path(root) });
     context! { parts => parts.collect::<Value>() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_home_of_root_is_not_proposed() {
+        assert_eq!(local_parent("/root", true), AGENT_PARENT);
+        assert_eq!(local_parent("", false), AGENT_PARENT);
+        assert_eq!(local_parent("/home/ann/", false), "/home/ann");
+    }
 }

@@ -184,7 +184,7 @@ impl Runs {
     }
 
     /// The template values of all runs, newest first.
-    pub(super) fn list(&self) -> Value {
+    pub(in crate::console) fn list(&self) -> Value {
         let runs = self.0.lock();
         let entry =
             |(id, run): (&usize, &Run)| context! { id => *id, state => run.state, ..run.request.clone() };
