@@ -27,4 +27,6 @@ pub use error::{NetError, Result};
 pub use host::{durable, notify, preflight, settings, shutdown};
 pub use identity::{CONTROLLER_DNS_NAME, Identity, Role};
 pub use observability::{health, metrics, telemetry, trace};
-pub use records::{audit, audit_copy, catalog_copy, drill_report, job_records, replacement, signed_file};
+pub use records::{
+    audit, audit_copy, catalog_copy, drill_report, job_records, period_report, replacement, signed_file,
+};

@@ -6,5 +6,6 @@ pub mod audit_copy;
 pub mod catalog_copy;
 pub mod drill_report;
 pub mod job_records;
+pub mod period_report;
 pub mod replacement;
 pub mod signed_file;

@@ -34,6 +34,7 @@ pub use policies::{is_extra_backup, of_job as policy_of_job};
 pub use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
 use crate::{
+    audit::AuditChange,
     command::{Actor, Command, Proposal, Reply},
     error::{Error, Refusal, Result},
     kv::{Read, Txn},
@@ -512,9 +513,9 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     }
 }
 
-/// Whether the entry is recorded in the audit trail. That includes operators' actions and attempts, joining hosts, and
-/// deletions by policies. Attempts with invalid tokens are not recorded, because unauthenticated callers could flood
-/// the trail.
+/// Whether the entry is recorded in the audit trail. That includes operators' actions and attempts, joining hosts,
+/// copies, and deletions by policies. Attempts with invalid tokens are not recorded, because unauthenticated callers
+/// could flood the trail.
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_) | Actor::User { .. }, _) | (_, Command::Init { .. } | Command::PauseRetention) => {
@@ -538,6 +539,7 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
         (
             _,
             Command::Group(GroupChange::Expire { .. })
+            | Command::Audit(AuditChange::Copied { .. })
             | Command::UseToken { .. }
             | Command::ReusableToken(_)
             | Command::DeleteByPolicy { .. }

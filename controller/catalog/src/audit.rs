@@ -11,13 +11,15 @@ use crate::{
     model::{Admin, Audit},
     query::Queries,
 };
-use holdfast_core::{ClusterId, ErrorKind, Name, UnixMillis};
+use holdfast_core::{ClusterId, ErrorKind, Name, SnapshotId, SourceRef, UnixMillis};
 use holdfast_net::{audit::Head, kit::KIT_ADMIN};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The action of reading backup content, in audit records and approval requests.
 pub const READ_ACTION: &str = "content.read";
+/// Ends the object of `cluster.init` if the log has the outcome of every backup and test from the start.
+pub const ALL_OUTCOMES: &str = " (records all outcomes)";
 /// The number of this catalog's own audit log. Imported logs are numbered from 1.
 pub const OWN_LOG: u32 = 0;
 
@@ -110,6 +112,12 @@ pub enum AuditChange {
         object: String,
         error: Option<ErrorKind>,
     },
+    /// Records that a secondary store has a snapshot and the source's earlier ones.
+    Copied {
+        source: SourceRef,
+        snapshot: SnapshotId,
+        store: Name,
+    },
 }
 
 impl AuditChange {
@@ -119,6 +127,11 @@ impl AuditChange {
             Self::Read { object } => (READ_ACTION, object.clone()),
             Self::LocalRestore { object } => ("restore.local", object.clone()),
             Self::LocalOutcome { object, .. } => ("restore.local.finish", object.clone()),
+            Self::Copied {
+                source,
+                snapshot,
+                store,
+            } => ("backup.copy", format!("{source}@{snapshot} to {store}")),
             Self::RefusedCall { method } => ("api.call", method.clone()),
             Self::RequestRead { vault } => (READ_ACTION, read_operation(vault).object),
             Self::SetReadRule { required: true } => ("approval.enable-reads", String::new()),

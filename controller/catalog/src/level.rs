@@ -65,7 +65,7 @@ pub(crate) fn check(view: &impl Queries, command: &Command) -> Result<Option<Ref
             work: JobWork::Undo(_),
             ..
         }
-        | Command::Audit(AuditChange::LocalOutcome { .. }) => OUTCOMES,
+        | Command::Audit(AuditChange::LocalOutcome { .. } | AuditChange::Copied { .. }) => OUTCOMES,
         Command::Registration(RegistrationChange::Member(change))
             if matches!(change.action, MemberAction::SetTest(_) | MemberAction::Observe(_))
                 || (view.source(&change.source)?).is_some_and(|source| source.spec.is_some()) =>

@@ -30,7 +30,7 @@ mod topics;
 mod undo;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
-pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs};
+pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs, PeriodArgs};
 pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
 pub(crate) use console::{ConsoleArgs, PublicUrl, SharedArgs};
 pub(crate) use disaster::{DoctorArgs, ExportArgs, ReplaceArgs, TakeoverArgs};
@@ -541,6 +541,8 @@ pub(crate) struct GetArgs {
     /// Include deleted snapshots and expired group runs.
     #[arg(long)]
     pub(crate) include_deleted: bool,
+    #[command(flatten)]
+    pub(crate) period: PeriodArgs,
 }
 
 #[derive(Debug, Args)]

@@ -16,6 +16,7 @@ pub(crate) mod logs;
 pub(crate) mod manual;
 pub(crate) mod mount;
 pub(crate) mod notify;
+mod period;
 pub(crate) mod plan;
 pub(crate) mod policy;
 pub(crate) mod recover;

@@ -70,6 +70,7 @@ const CONTROL: &[Rule] = &[
     ("ListVaults", Viewers, OwnVaults),
     ("PlanRetention", Viewers, OwnVaults),
     ("WatchJob", Viewers, OwnVaults),
+    ("GetPeriodReport", Auditors, AllVaults),
     ("ListAudit", Auditors, AllVaults),
     ("ListReusableTokens", Auditors, AllVaults),
     ("ListUsers", Auditors, AllVaults),

@@ -20,6 +20,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AuditChange)
         AuditChange::Read { .. }
         | AuditChange::LocalRestore { .. }
         | AuditChange::LocalOutcome { .. }
+        | AuditChange::Copied { .. }
         | AuditChange::RequestRead { .. } => Ok(Reply::Done),
         // The refusal becomes the outcome of the audit record.
         AuditChange::RefusedCall { .. } => refuse::denied("refused"),

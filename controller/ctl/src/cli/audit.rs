@@ -1,6 +1,6 @@
-//! `audit`: showing, exporting and verifying the audit log.
+//! `audit`: showing, summarising, exporting and verifying the audit log.
 
-use super::{OutputArgs, examples};
+use super::{OutputArgs, ReportFormat, examples};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -12,6 +12,8 @@ pub(crate) struct AuditArgs {
     /// Number of the log, as listed by `audit logs`. Log 0 is the current one.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     pub(crate) log: u32,
+    #[command(flatten)]
+    pub(crate) period: PeriodArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -42,6 +44,21 @@ pub(crate) enum AuditCommand {
         #[command(flatten)]
         store: AuditStoreArgs,
     },
+    /// Show the backups, tests, restores, copies and changed settings of a period, or export them with a signature.
+    ///
+    /// Reads all audit logs, including those that a takeover imported. If they do not cover the whole period, the report
+    /// states the gaps, and the command exits with 4. `plan verify-report` checks the signature.
+    #[command(after_help = examples::AUDIT_REPORT)]
+    Report {
+        #[command(flatten)]
+        period: PeriodArgs,
+        /// The format [default: text; with --out, html for a name that ends in .html, and json otherwise].
+        #[arg(long, value_enum)]
+        format: Option<ReportFormat>,
+        /// File to write; must not exist [default: standard output].
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
     /// Verify the audit log, its copy in a store, or an export.
     ///
     /// Exits with 4 if records were changed, removed or reordered.
@@ -64,6 +81,18 @@ pub(crate) enum AuditCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+}
+
+/// Selects audit records by their time, or jobs by the time of their creation.
+#[derive(Debug, Args)]
+pub(crate) struct PeriodArgs {
+    /// Include only jobs or audit records from this time on, such as 2027-06-01T00:00Z or "7 days ago". Finished
+    /// jobs are retained for 90 days.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) since: Option<String>,
+    /// Include only jobs or audit records from before this time.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) until: Option<String>,
 }
 
 /// Selects the copy in a store instead of the cluster's log.

@@ -2,7 +2,7 @@
 
 use super::OutputArgs;
 use clap::{Subcommand, ValueEnum};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DrillCommand {
@@ -80,4 +80,15 @@ pub(crate) enum ReportFormat {
     Json,
     /// A signed, self-contained page.
     Html,
+}
+
+impl ReportFormat {
+    /// The default format for a file, or for standard output.
+    pub(crate) fn for_file(out: Option<&Path>) -> Self {
+        match out {
+            None => Self::Text,
+            Some(path) if path.extension().is_some_and(|extension| extension == "html") => Self::Html,
+            Some(_) => Self::Json,
+        }
+    }
 }

@@ -165,6 +165,10 @@ examples! {
     ]
     AUDIT: ["holdfastctl audit -o json"]
     AUDIT_EXPORT: ["holdfastctl audit export --out audit-june.jsonl"]
+    AUDIT_REPORT: [
+        "holdfastctl audit report --since '30 days ago'",
+        "holdfastctl audit report --since 2027-06-01T00:00Z --out summer.html",
+    ]
     AUDIT_VERIFY: [
         "holdfastctl audit verify audit-june.jsonl",
         "# Check that the cluster still has the exported records",

@@ -3,7 +3,7 @@
 //! A source's *journal* is its archived change log. It holds PostgreSQL WAL files, or ranges of continuously read
 //! *streams* such as Redis commands, and the two are shown differently.
 
-use super::apply;
+use super::{apply, period::Period};
 use crate::{
     address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
@@ -33,9 +33,17 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
 pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
+    let period = Period::parse(&args.period)?;
+    if period != Period::default() && args.kind != Kind::Jobs {
+        return Err(invalid("--since and --until apply only to `get jobs`"));
+    }
+    if period != Period::default() && args.name.is_some() {
+        return Err(invalid("specify either a job or a period"));
+    }
     let query = Query {
         name: args.name.as_deref(),
         include_deleted: args.include_deleted,
+        period,
     };
     let mut last_output = query.render(cluster, args.kind, args.output).await?;
     output::print(&last_output)?;
@@ -74,6 +82,7 @@ pub(crate) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<(
     let query = Query {
         name: args.name.as_deref(),
         include_deleted: true,
+        period: Period::default(),
     };
     if args.kind == Kind::Journal {
         // A journal has many files, so show its ranges and gaps instead.
@@ -95,6 +104,8 @@ struct WithStreams<T> {
 struct Query<'a> {
     name: Option<&'a str>,
     include_deleted: bool,
+    /// When the listed jobs were created.
+    period: Period,
 }
 
 impl Query<'_> {
@@ -104,7 +115,7 @@ impl Query<'_> {
             Kind::Snapshots => self.snapshots(cluster, format).await,
             Kind::Sources => self.format_matching(apply::sources(cluster).await?, "source", format),
             Kind::Agents => self.format_matching(agents(cluster).await?, "agent", format),
-            Kind::Jobs => self.format_matching(jobs(cluster).await?, "job", format),
+            Kind::Jobs => self.format_matching(jobs(cluster, self.period).await?, "job", format),
             Kind::Members => self.format_matching(
                 cluster
                     .members()
@@ -293,10 +304,11 @@ pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {
     response.vaults.into_iter().map(VaultRow::try_from).collect()
 }
 
-async fn jobs(cluster: &Cluster) -> Result<Vec<JobRow>> {
+async fn jobs(cluster: &Cluster, period: Period) -> Result<Vec<JobRow>> {
     let request = |after| v1::ListRequest { after, limit: 0 };
     let found = cluster
         .list(Control::list_jobs, request, |page| (page.jobs, page.next))
         .await?;
-    found.into_iter().map(JobRow::try_from).collect()
+    let selected = found.into_iter().filter(|job| period.contains(job.created_at));
+    selected.map(JobRow::try_from).collect()
 }

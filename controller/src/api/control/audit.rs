@@ -1,16 +1,19 @@
-//! The call behind `holdfastctl audit`.
+//! The calls behind `holdfastctl audit`.
 
 use super::{
     Control,
     lists::{after_of, fit_page, limit_of, next_of},
 };
 use crate::{
+    blocking::blocking,
     catalog::{
         Actor, Queries as _,
         audit::{AuditLog, AuditQueries as _, OWN_LOG, log_prefix},
         model::Audit,
     },
-    error::Result,
+    error::{Error, Result},
+    period_report::{self, Period},
+    report_file,
     storage::audit_copy::signer,
     wire::wire_audit,
 };
@@ -54,6 +57,34 @@ impl Control {
                 response.signature = signature.unwrap_or_default();
             }
             Ok(response)
+        })
+    }
+
+    pub(super) async fn get_period_report(
+        &self,
+        _: Actor,
+        request: v1::GetPeriodReportRequest,
+    ) -> Result<v1::GetPeriodReportResponse> {
+        // The time is read first, so that the logs have the records from before it.
+        let now = self.catalog.now();
+        let view = self.catalog.read().await?;
+        let period = Period {
+            since: request.since,
+            until: request.until,
+        };
+        let report = blocking(move || {
+            let meta = view
+                .meta()?
+                .ok_or_else(|| Error::not_found("the cluster is not initialised"))?;
+            let read = |log, sequence| view.audit_record(log, sequence);
+            period_report::build(meta.cluster, view.audit_logs()?, read, period, now)
+        })
+        .await?;
+        let page = request.html.then(|| period_report::html(&report));
+        let file = report_file::signed(&report, page, &self.certificates.current().tls)?;
+        Ok(v1::GetPeriodReportResponse {
+            file: file.into(),
+            gaps: report.gaps,
         })
     }
 }

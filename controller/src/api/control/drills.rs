@@ -8,12 +8,12 @@ use crate::{
         keys,
         recovery::RecoveryQueries as _,
     },
-    error::{Error, Result, from_net_error},
+    error::{Error, Result},
     recovery::drills::{Target, html, new_run},
+    report_file,
     wire::{id, invalid},
 };
 use holdfast_core::JobId;
-use holdfast_net::signed_file::{Format, sign};
 use holdfast_proto::v1;
 use holdfast_recovery::{DrillBackup, RecoveryPlan, ReplacedAgents, RunKind};
 
@@ -116,15 +116,8 @@ impl Control {
                 .map(|step| format!("step {} was skipped", step.name))
                 .collect();
         }
-        let (text, format) = if request.html {
-            (html(&report), Format::Html)
-        } else {
-            let json =
-                serde_json::to_string_pretty(&report).map_err(|error| Error::Internal(error.to_string()))?;
-            (json, Format::Json)
-        };
-        let now = holdfast_core::unix_millis(holdfast_core::now());
-        let file = sign(&text, format, &self.certificates.current().tls, now).map_err(from_net_error)?;
+        let page = request.html.then(|| html(&report));
+        let file = report_file::signed(&report, page, &self.certificates.current().tls)?;
         Ok(v1::GetDrillReportResponse { file: file.into() })
     }
 }

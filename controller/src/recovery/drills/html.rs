@@ -1,22 +1,7 @@
-//! A drill report as a self-contained HTML page, without scripts or external resources.
+//! A drill report as an HTML page.
 
+use crate::report_file::{escape, page, table};
 use holdfast_net::drill_report::{Report, Verdict, duration};
-
-const HEAD: &str = r#"<!DOCTYPE html>
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
-<style>
-body { font: 15px/1.5 system-ui, sans-serif; color: #1c2128; background: #fff; max-width: 64rem; margin: 2rem auto; padding: 0 1rem }
-table { border-collapse: collapse; width: 100% }
-th, td { text-align: left; vertical-align: top; padding: .35rem .75rem .35rem 0; border-bottom: 1px solid #d0d7de }
-td:last-child { overflow-wrap: anywhere }
-h2 { margin-top: 2rem; font-size: 1.15rem }
-.good { color: #116329 } .partial { color: #7d4e00 } .bad { color: #a40e26 } footer { margin-top: 2rem; color: #57606a }
-</style>
-"#;
 
 /// Renders the report as an unsigned HTML page.
 pub(crate) fn html(report: &Report) -> String {
@@ -89,38 +74,15 @@ pub(crate) fn html(report: &Report) -> String {
         ]
     });
     let trend = table(["Started", "Result", "RTO", "RPO"], trend);
-    format!(
-        "{HEAD}<title>{title}</title>\n</head>\n<body>\n<h1>{title}: <span class=\"{class}\">{verdict}</span></h1>\n\
-         <h2>Not tested</h2>\n{skipped}<h2>Result</h2>\n<table>\n{facts}</table>\n<h2>Findings</h2>\n{findings}\
-         <h2>Snapshots</h2>\n{snapshots}<h2>Steps</h2>\n{steps}<h2>Earlier drills</h2>\n{trend}\
-         <footer>Skipped steps are not included in the RTO. To check this file's signature, run \
-         <code>holdfastctl plan verify-report FILE</code>.</footer>\n</body>\n</html>\n"
+    let body = format!(
+        "<h2>Not tested</h2>\n{skipped}<h2>Result</h2>\n<table>\n{facts}</table>\n<h2>Findings</h2>\n{findings}\
+         <h2>Snapshots</h2>\n{snapshots}<h2>Steps</h2>\n{steps}<h2>Earlier drills</h2>\n{trend}"
+    );
+    page(
+        &title,
+        class,
+        &verdict,
+        &body,
+        "Skipped steps are not included in the RTO.",
     )
-}
-
-fn table<const N: usize>(columns: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows: Vec<String> = rows
-        .map(|cells| {
-            format!(
-                "<tr><td>{}</td></tr>\n",
-                cells.map(|cell| escape(&cell)).join("</td><td>")
-            )
-        })
-        .collect();
-    if rows.is_empty() {
-        return "<p>None.</p>\n".into();
-    }
-    format!(
-        "<table>\n<tr><th>{}</th></tr>\n{}</table>\n",
-        columns.join("</th><th>"),
-        rows.concat()
-    )
-}
-
-/// Escapes text for element content. No value is placed in an attribute.
-fn escape(text: &str) -> String {
-    holdfast_core::escape(text)
-        .replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
 }

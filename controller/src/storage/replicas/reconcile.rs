@@ -4,6 +4,7 @@
 //! It works in *rounds*, in which each vault gets one *turn* at copying. The store's *epoch* is a counter that advances
 //! when the last listing can no longer be trusted; progress from an earlier epoch is discarded.
 
+mod copies;
 mod rounds;
 
 use super::{
@@ -24,6 +25,7 @@ use crate::{
     error::{Error, Result},
     storage::catalog_backup::{PartialCatalogBackups, PreparedBackup},
 };
+use copies::Advance;
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
 use holdfast_store::Store;
 use std::{
@@ -326,7 +328,8 @@ impl Reconciler {
         let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
         let duration = TURN_DURATION.max(self.scan_time * SCAN_PAUSE_FACTOR);
-        let mut damage = None;
+        let mut failure = None;
+        let mut advances = HashMap::new();
         for (vault, mut backlog) in backlogs {
             // `Ok(true)` means that the backlog is finished.
             match backlog
@@ -342,18 +345,24 @@ impl Reconciler {
                     {
                         pending.waiting_for.remove(&vault);
                     }
-                    if backlog.is_complete {
-                        self.record_watermark(vault, backlog.mark).await?;
+                    if backlog.is_complete
+                        && let Some(advance) = self.record_watermark(vault, backlog.mark).await?
+                    {
+                        advances.insert(vault, advance);
                     }
                 }
                 // The epoch has changed: the store may have lost objects, so the next round starts again.
                 Ok(true) => {}
                 // Damage in one vault does not block the others.
-                Err(error) if error.kind() == ErrorKind::Corrupt => damage = Some(error),
-                Err(error) => return Err(error),
+                Err(error) if error.kind() == ErrorKind::Corrupt => failure = Some(error),
+                Err(error) => {
+                    failure = Some(error);
+                    break;
+                }
             }
         }
-        damage.map_or(Ok(()), Err)
+        self.record_copies(advances).await?;
+        failure.map_or(Ok(()), Err)
     }
 
     /// Stamps the store, so that an earlier clone of the controller does not delete the packs of newer snapshots.
@@ -474,8 +483,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Records that the store has all of a vault's data up to `mark`.
-    async fn record_watermark(&self, vault: VaultId, mark: Watermark) -> Result<()> {
+    /// Records that the store has all of a vault's data up to `mark`. Returns how the watermark has moved, if it has.
+    async fn record_watermark(&self, vault: VaultId, mark: Watermark) -> Result<Option<Advance>> {
         let view = self.sites.catalog.view();
         let before = self
             .replica
@@ -485,6 +494,7 @@ impl Reconciler {
         // Record a watermark only if there is none or data was written since the last one. Each log entry triggers
         // another round, so recording one in every round would never stop.
         let has_advanced = before.is_none_or(|before| written_at.is_some_and(|at| at >= before.time));
+        let mut advance = None;
         // If the store has just been given another address, `mark` describes the former one.
         if has_advanced
             && self
@@ -500,6 +510,10 @@ impl Reconciler {
                     mark: Some(mark),
                 })
                 .await?;
+            advance = Some(Advance {
+                before: before.map_or(0, |before| before.time),
+                after: mark.time,
+            });
         }
         for degraded in view.degraded()? {
             if degraded.site == self.replica.document.site
@@ -514,6 +528,6 @@ impl Reconciler {
                     .await?;
             }
         }
-        Ok(())
+        Ok(advance)
     }
 }

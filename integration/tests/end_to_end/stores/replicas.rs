@@ -23,6 +23,7 @@ mod increments;
 mod location_test;
 mod locks;
 mod merges;
+mod period_report;
 mod priorities;
 mod providers;
 mod proxies;

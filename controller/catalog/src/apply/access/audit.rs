@@ -3,7 +3,7 @@
 use super::setting::{Setting, given_options};
 use crate::{
     apply::is_audited,
-    audit::AuditChange,
+    audit::{ALL_OUTCOMES, AuditChange},
     command::{Command, Proposal, Reply},
     error::Result,
     keys,
@@ -43,6 +43,9 @@ pub(crate) fn record<R: Read>(
     {
         object.extend(given_options(&spec.options));
     }
+    if matches!(proposal.command, Command::Init { .. }) && proposal.audits_outcomes {
+        object.push_str(ALL_OUTCOMES);
+    }
     let outcome = match reply {
         // Omit the text in a replicated cluster: members may run versions that word a refusal differently, and must
         // still store identical records.
@@ -58,17 +61,17 @@ pub(crate) fn record<R: Read>(
     append(txn, now, proposal.requester(), action, object, outcome)
 }
 
-/// Appends the outcome of a job that a person requested, or that restored data for a recovery plan.
+/// Appends the outcome of a backup, a test or a restore, and of any other job that a person requested.
 pub(in crate::apply) fn record_outcome<R: Read>(
     txn: &mut Txn<'_, R>,
     now: UnixMillis,
     job: &Job,
 ) -> Result<()> {
-    let is_recorded = match job.purpose() {
-        Purpose::Requested => true,
-        Purpose::Plan(_) => job.work.kind() == "restore",
-        _ => false,
-    };
+    let is_recorded = job.purpose() == Purpose::Requested
+        || matches!(
+            job.work.kind(),
+            "backup" | "restore" | "test-restore" | "drill-restore"
+        );
     let Some(outcome) = job.outcome.as_ref().filter(|_| is_recorded) else {
         return Ok(());
     };

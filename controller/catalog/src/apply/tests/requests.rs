@@ -70,6 +70,23 @@ fn the_replay_of_an_earlier_entry_adds_no_outcome() {
 }
 
 #[test]
+fn a_backup_that_no_person_requested_is_audited() {
+    let mut world = World::new();
+    world.ok(create_job(1));
+    world.ok(Command::CancelJob { job: JobId([1; 16]) });
+    let records = world.kv.audit(None, 100).unwrap().items;
+    assert_eq!(records[0].action, "backup.finish");
+    assert!(records[0].object.starts_with(&format!("{} ", source())));
+    assert!(
+        records
+            .last()
+            .unwrap()
+            .object
+            .ends_with(crate::audit::ALL_OUTCOMES)
+    );
+}
+
+#[test]
 fn a_person_is_recorded_beside_the_actor() {
     let world = World::new();
     let proposal = Proposal {

@@ -5,6 +5,7 @@
 
 mod file;
 mod live;
+mod report;
 mod source;
 mod stored;
 mod summary;
@@ -14,7 +15,7 @@ pub(crate) use stored::StoredAudit;
 use crate::{
     cli::{AuditArgs, AuditCommand, RestoreArgs},
     cluster::{Cluster, Control},
-    commands::connect,
+    commands::{connect, period::Period},
     output::{self, Format, count_of},
     rows::AuditRow,
 };
@@ -43,7 +44,14 @@ const CA_FILE_MAX: usize = 64 * 1024;
 
 pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<()> {
     match args.command {
-        None => list(&connect(config_dir).await?, args.log, args.output.output).await,
+        None => {
+            let period = Period::parse(&args.period)?;
+            list(&connect(config_dir).await?, args.log, period, args.output.output).await
+        }
+        Some(AuditCommand::Report { period, format, out }) => {
+            let period = Period::parse(&period)?;
+            report::run(&connect(config_dir).await?, period, format, out.as_deref()).await
+        }
         Some(AuditCommand::Logs { store, output }) => {
             let source = Source::open(config_dir, &store).await?;
             output::print(&output::rows(&source.logs().await?, output.output)?)?;
@@ -121,7 +129,7 @@ impl RestoreRecord {
     }
 }
 
-async fn list(cluster: &Cluster, log: u32, format: Format) -> Result<()> {
+async fn list(cluster: &Cluster, log: u32, period: Period, format: Format) -> Result<()> {
     let (_, first_page) = live::locate(cluster, log).await?;
     let request = |after: String| v1::ListRequest {
         after: if after.is_empty() {
@@ -131,9 +139,19 @@ async fn list(cluster: &Cluster, log: u32, format: Format) -> Result<()> {
         },
         limit: 0,
     };
-    let records = cluster
-        .list(Control::list_audit, request, |page| (page.records, page.next))
-        .await?;
+    let select = |mut page: v1::ListAuditResponse| {
+        // The newest records come first, so the remaining pages are older still.
+        if page
+            .records
+            .last()
+            .is_some_and(|oldest| period.starts_after(oldest.at))
+        {
+            page.next.clear();
+        }
+        page.records.retain(|record| period.contains(record.at));
+        (page.records, page.next)
+    };
+    let records = cluster.list(Control::list_audit, request, select).await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
     output::print(&output::rows(&rows, format)?)?;
     note_other_logs(log, live::logs(cluster).await?.len());

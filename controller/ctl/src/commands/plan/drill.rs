@@ -109,20 +109,21 @@ async fn export(
     format: Option<ReportFormat>,
     out: Option<&Path>,
 ) -> Result<()> {
-    let format = format.unwrap_or(match out {
-        None => ReportFormat::Text,
-        Some(path) if path.extension().is_some_and(|extension| extension == "html") => ReportFormat::Html,
-        Some(_) => ReportFormat::Json,
-    });
+    let format = format.unwrap_or_else(|| ReportFormat::for_file(out));
     let content = match format {
         ReportFormat::Text => text(&drills::report(cluster, plan, run).await?)?.into_bytes(),
         ReportFormat::Json => drills::export(cluster, plan, run, signed_file::Format::Json).await?,
         ReportFormat::Html => drills::export(cluster, plan, run, signed_file::Format::Html).await?,
     };
+    write_report(&content, out)
+}
+
+/// Writes a report to a new file, or to standard output.
+pub(crate) fn write_report(content: &[u8], out: Option<&Path>) -> Result<()> {
     let Some(path) = out else {
-        return output::print_bytes(&content);
+        return output::print_bytes(content);
     };
-    durable::create(path, &content, durable::PRIVATE_FILE)?;
+    durable::create(path, content, durable::PRIVATE_FILE)?;
     message!("Wrote {}.", path.display());
     Ok(())
 }

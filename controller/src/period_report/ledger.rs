@@ -1,0 +1,163 @@
+//! Adds audit records up by source, and collects those that the report lists.
+
+use crate::catalog::model::Audit;
+use holdfast_core::{SourceRef, UnixMillis, exact_time, limits};
+use holdfast_net::{
+    audit::OK,
+    period_report::{Activity, Event, Tally},
+};
+use std::{collections::BTreeMap, ops::Range};
+
+/// Maximum size of the listed events. Escaping can multiply it by six, and the file must fit in one message.
+const EVENT_BYTES_MAX: usize = limits::MESSAGE_MAX / 8;
+
+/// What a record means for the report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Backup,
+    Test,
+    Restore,
+    /// A restore that a client described in its own words.
+    LocalRestore,
+    Copy,
+    SourceApplied,
+    SourceChanged,
+    SourceDeleted,
+    /// A setting that can affect several sources.
+    SharedSetting,
+}
+
+impl Kind {
+    fn of(record: &Audit) -> Option<Self> {
+        Some(match record.action.as_str() {
+            "backup.finish" => Self::Backup,
+            "test-restore.finish" | "drill-restore.finish" => Self::Test,
+            "restore.finish" | "undo.finish" => Self::Restore,
+            "restore.local.finish" => Self::LocalRestore,
+            // The other actions have no effect if they are refused.
+            _ if record.outcome != OK => return None,
+            "backup.copy" => Self::Copy,
+            "source.put" | "source.register" | "source.take-over" => Self::SourceApplied,
+            "source.change" | "source.withdraw" => Self::SourceChanged,
+            "source.delete" => Self::SourceDeleted,
+            "policy.change" | "policy.delete" | "store.change" | "store.delete" | "group.change"
+            | "group.delete" | "plan.change" | "plan.delete" => Self::SharedSetting,
+            _ => return None,
+        })
+    }
+}
+
+pub(super) struct Ledger {
+    period: Range<UnixMillis>,
+    /// The sources that existed during the period, even if nothing happened to them.
+    sources: BTreeMap<SourceRef, Activity>,
+    events: Vec<Event>,
+    event_bytes: usize,
+    /// The number of events beyond [`EVENT_BYTES_MAX`].
+    unlisted: u64,
+}
+
+impl Ledger {
+    pub(super) fn new(period: Range<UnixMillis>) -> Self {
+        Self {
+            period,
+            sources: BTreeMap::new(),
+            events: Vec::new(),
+            event_bytes: 0,
+            unlisted: 0,
+        }
+    }
+
+    pub(super) fn push(&mut self, record: Audit) {
+        let Some(kind) = Kind::of(&record).filter(|_| record.at < self.period.end) else {
+            return;
+        };
+        let source = self.source_of(kind, &record.object);
+        if record.at < self.period.start {
+            match (kind, source) {
+                (Kind::SourceDeleted, Some(source)) => drop(self.sources.remove(&source)),
+                (Kind::SourceApplied, Some(source)) => {
+                    self.sources.entry(source).or_default();
+                }
+                _ => {}
+            }
+            return;
+        }
+        if let Some(source) = &source {
+            count(self.sources.entry(source.clone()).or_default(), kind, &record);
+        }
+        let is_routine = matches!(kind, Kind::Backup | Kind::Test | Kind::Copy | Kind::SourceApplied);
+        if !is_routine || record.outcome != OK {
+            self.list(source, record);
+        }
+    }
+
+    /// States how many events are not listed, if any.
+    pub(super) fn omission(&self) -> Option<String> {
+        (self.unlisted > 0).then(|| {
+            format!(
+                "the last {} events are counted, but not listed; request shorter periods",
+                self.unlisted
+            )
+        })
+    }
+
+    pub(super) fn finish(mut self) -> (Vec<Activity>, Vec<Event>) {
+        self.events.sort_by(|left, right| left.at.cmp(&right.at));
+        let sources = self.sources.into_iter().map(|(source, activity)| Activity {
+            source: source.to_string(),
+            ..activity
+        });
+        (sources.collect(), self.events)
+    }
+
+    /// The object of a record about a source starts with `SOURCE` or `SOURCE@SNAPSHOT`.
+    fn source_of(&self, kind: Kind, object: &str) -> Option<SourceRef> {
+        let mut words = object
+            .split([' ', '@'])
+            .map(|word| word.parse::<SourceRef>().ok());
+        match kind {
+            Kind::SharedSetting => None,
+            // A client names the source anywhere, as in `export of SOURCE`. Its claim must not create a source.
+            Kind::LocalRestore => words.flatten().find(|source| self.sources.contains_key(source)),
+            _ => words.next().flatten(),
+        }
+    }
+
+    fn list(&mut self, source: Option<SourceRef>, record: Audit) {
+        let texts = [&record.actor, &record.action, &record.object, &record.outcome];
+        self.event_bytes += size_of::<Event>() + texts.iter().map(|text| text.len()).sum::<usize>();
+        if self.event_bytes > EVENT_BYTES_MAX {
+            self.unlisted += 1;
+            return;
+        }
+        self.events.push(Event {
+            at: exact_time(record.at),
+            source: source.as_ref().map(ToString::to_string),
+            actor: record.actor,
+            action: record.action,
+            object: record.object,
+            outcome: record.outcome,
+        });
+    }
+}
+
+fn count(activity: &mut Activity, kind: Kind, record: &Audit) {
+    let is_ok = record.outcome == OK;
+    let add = |tally: &mut Tally| {
+        tally.ok += u64::from(is_ok);
+        tally.failed += u64::from(!is_ok);
+    };
+    match kind {
+        Kind::Backup => {
+            add(&mut activity.backups);
+            let finished = is_ok.then(|| exact_time(record.at));
+            activity.last_backup = activity.last_backup.take().max(finished);
+        }
+        Kind::Test => add(&mut activity.tests),
+        Kind::Restore | Kind::LocalRestore => add(&mut activity.restores),
+        Kind::Copy => activity.copies += 1,
+        Kind::SourceChanged | Kind::SourceDeleted => activity.changes += 1,
+        Kind::SourceApplied | Kind::SharedSetting => {}
+    }
+}

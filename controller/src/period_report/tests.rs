@@ -1,0 +1,177 @@
+//! Tests of the totals and the gaps of a report.
+
+use super::*;
+use crate::catalog::audit::ALL_OUTCOMES;
+use holdfast_net::{
+    audit::{Head, OK, chain},
+    period_report::Tally,
+};
+
+const CLUSTER: ClusterId = ClusterId([1; 16]);
+const NOW: UnixMillis = 1000;
+
+/// The time, action, object and outcome of a record.
+type Line<'a> = (UnixMillis, &'a str, &'a str, &'a str);
+
+fn init(at: UnixMillis) -> Line<'static> {
+    (at, "cluster.init", ALL_OUTCOMES, OK)
+}
+
+fn backup(at: UnixMillis) -> Line<'static> {
+    (at, "backup.finish", "web/a on web (JOB)", OK)
+}
+
+fn log(lines: &[Line<'_>]) -> Vec<Audit> {
+    let mut hash = [0; 32];
+    let records = (1..)
+        .zip(lines)
+        .map(|(sequence, &(at, action, object, outcome))| {
+            let mut record = Audit {
+                sequence,
+                at,
+                actor: "admin/ann".into(),
+                action: action.into(),
+                object: object.into(),
+                outcome: outcome.into(),
+                hash,
+            };
+            hash = chain(&hash, &record);
+            record.hash = hash;
+            record
+        });
+    records.collect()
+}
+
+/// The first log is the catalog's own.
+fn report(logs: &[Vec<Audit>], since: UnixMillis, until: UnixMillis) -> Report {
+    let summaries = (0..).zip(logs).map(|(number, records)| AuditLog {
+        number,
+        cluster: CLUSTER,
+        head: Head::at(records.last().unwrap()),
+        last_at: records.last().unwrap().at,
+    });
+    let read = |number: u32, sequence: u64| {
+        let mut records = logs[number as usize].iter();
+        Ok(records.find(|record| record.sequence == sequence).cloned())
+    };
+    let period = Period {
+        since: Some(since),
+        until: Some(until),
+    };
+    build(CLUSTER, summaries.collect(), read, period, NOW).unwrap()
+}
+
+#[track_caller]
+fn assert_gap(report: &Report, start: UnixMillis, end: UnixMillis, reason: &str) {
+    let times = format!("from {} to {}: ", exact_time(start), exact_time(end));
+    assert!(
+        matches!(&report.gaps[..], [gap] if gap.starts_with(&times) && gap.contains(reason)),
+        "{:?}",
+        report.gaps
+    );
+    let page = html(report);
+    assert!(page.contains(">incomplete<") && page.contains(&times));
+}
+
+#[test]
+fn the_records_of_the_period_are_added_up_by_source() {
+    let records = log(&[
+        init(10),
+        (11, "source.put", "web/idle", OK),
+        (12, "source.put", "web/gone", OK),
+        (13, "source.delete", "web/gone", OK),
+        (14, "source.put", "web/refused", "invalid: refused"),
+        backup(99),
+        backup(100),
+        (110, "backup.finish", "web/a on web (JOB)", "io: failed"),
+        (120, "test-restore.finish", "web/a on web (JOB)", "findings"),
+        (130, "restore.local.finish", "export of web/a@ID to /srv", OK),
+        (131, "restore.local.finish", "web/unknown to /srv", OK),
+        (140, "backup.copy", "web/a@ID to offsite", OK),
+        (150, "source.change", "web/a (policy: <b> -> c)", OK),
+        (160, "policy.change", "c (keep.daily: 7 -> 3)", OK),
+        backup(200),
+    ]);
+    let report = report(&[records], 100, 200);
+    assert!(report.gaps.is_empty(), "{:?}", report.gaps);
+    let [active, idle] = &report.sources[..] else {
+        panic!("{:?}", report.sources)
+    };
+    assert_eq!((idle.source.as_str(), idle.backups.ok), ("web/idle", 0));
+    assert_eq!(active.backups, Tally { ok: 1, failed: 1 });
+    assert_eq!(active.last_backup, Some(exact_time(100)));
+    let totals = [
+        active.tests.failed,
+        active.restores.ok,
+        active.copies,
+        active.changes,
+    ];
+    assert_eq!(totals, [1; 4]);
+    assert_eq!(report.events.len(), 6);
+    let page = html(&report);
+    assert!(page.contains(">complete<") && page.contains("&lt;b&gt;"));
+}
+
+#[test]
+fn times_outside_the_log_are_gaps() {
+    let logs = [log(&[init(10), backup(20)])];
+    assert!(report(&logs, 10, NOW).gaps.is_empty());
+    assert_gap(&report(&logs, 5, NOW), 5, 10, "start later");
+    assert_gap(&report(&logs, 10, 2000), NOW, 2000, "future");
+}
+
+#[test]
+fn the_time_of_a_version_without_outcomes_is_a_gap() {
+    let logs = [log(&[(10, "cluster.init", "old", OK), backup(50)])];
+    assert_gap(&report(&logs, 10, NOW), 10, 50, "earlier versions");
+    assert!(report(&logs, 50, NOW).gaps.is_empty());
+}
+
+#[test]
+fn a_changed_or_removed_record_makes_everything_before_it_a_gap() {
+    let intact = log(&[init(10), backup(20), backup(30), backup(40)]);
+    let mut changed = [intact.clone()];
+    changed[0][2].outcome = "io: failed".into();
+    assert_gap(&report(&changed, 10, NOW), 10, 31, "record 3 does not match");
+    assert!(report(&changed, 31, NOW).gaps.is_empty());
+    let mut trimmed = [intact];
+    trimmed[0].remove(1);
+    assert_gap(&report(&trimmed, 10, NOW), 10, 31, "expected record 2");
+}
+
+#[test]
+fn an_imported_log_counts_up_to_its_last_record() {
+    let logs = [
+        log(&[init(500), backup(600)]),
+        log(&[init(10), backup(20), backup(30)]),
+    ];
+    let both = report(&logs, 10, NOW);
+    assert_eq!(both.sources[0].backups.ok, 3);
+    assert_gap(&both, 30, 500, "not imported");
+    assert!(report(&logs, 10, 30).gaps.is_empty());
+}
+
+#[test]
+fn a_rollback_is_a_gap_and_shared_records_count_once() {
+    let own = log(&[init(10), backup(20), (500, "retention.pause", "", OK)]);
+    assert_gap(
+        &report(std::slice::from_ref(&own), 10, NOW),
+        20,
+        500,
+        "rolled back",
+    );
+    let both = report(&[own, log(&[init(10), backup(20), backup(30)])], 10, NOW);
+    assert_eq!(both.sources[0].backups.ok, 2);
+    assert_gap(&both, 30, 500, "rolled back");
+}
+
+#[test]
+fn events_beyond_the_limit_are_counted_and_stated() {
+    let object = format!("web/a ({})", "x".repeat(4000));
+    let mut lines = vec![init(10)];
+    lines.extend([(20, "source.change", object.as_str(), OK); 300]);
+    let report = report(&[log(&lines)], 10, NOW);
+    assert_eq!(report.sources[0].changes, 300);
+    let unlisted = format!("the last {} events", 300 - report.events.len());
+    assert!(matches!(&report.gaps[..], [gap] if gap.starts_with(&unlisted)));
+}
