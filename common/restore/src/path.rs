@@ -18,6 +18,34 @@ pub fn shown(path: &[u8]) -> String {
     text
 }
 
+/// Encodes a path for a job, whose paths are text. A UTF-8 path is unchanged. In any other, invalid bytes and
+/// backslashes are written as in `caf\x{e9}`. This differs from [`shown`], whose form also occurs in real names.
+pub fn to_job_text(path: &[u8]) -> String {
+    if let Ok(text) = str::from_utf8(path) {
+        return text.to_owned();
+    }
+    let mut text = String::new();
+    for chunk in path.utf8_chunks() {
+        text.push_str(&chunk.valid().replace('\\', r"\x{5c}"));
+        for byte in chunk.invalid() {
+            let _ = write!(text, "\\x{{{byte:02x}}}");
+        }
+    }
+    text
+}
+
+/// The reverse of [`to_job_text`]. Returns `None` unless `text` encodes a path that is not UTF-8.
+pub(crate) fn from_job_text(text: &[u8]) -> Option<Vec<u8>> {
+    let mut parts = str::from_utf8(text).ok()?.split('\\');
+    let mut path = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.strip_prefix("x{")?.split_once('}')?;
+        path.push(u8::from_str_radix(digits, 16).ok()?);
+        path.extend_from_slice(rest.as_bytes());
+    }
+    str::from_utf8(&path).is_err().then_some(path)
+}
+
 /// Appends a name to a path.
 pub fn join_path(path: &[u8], name: &[u8]) -> Vec<u8> {
     let mut joined = Vec::with_capacity(path.len() + 1 + name.len());
@@ -40,6 +68,17 @@ pub fn names(path: &[u8]) -> Vec<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_paths_that_are_not_utf8_are_encoded_for_jobs() {
+        assert_eq!(to_job_text(b"/caf\xe9"), r"/caf\x{e9}");
+        let odd = b"/\xe2\x82/a\\x{e9}*\xff}";
+        assert_eq!(from_job_text(to_job_text(odd).as_bytes()).unwrap(), odd);
+        for text in ["/café", r"/a\*", r"/caf\xe9", r"/\x{2f}"] {
+            assert_eq!(to_job_text(text.as_bytes()), text);
+            assert_eq!(from_job_text(text.as_bytes()), None);
+        }
+    }
 
     #[test]
     fn hostile_names_are_escaped() {

@@ -163,6 +163,21 @@ impl Approval {
     }
 }
 
+/// The key of the list of recent rejections. The other keys of its table are defined in `audit`.
+pub(crate) const REJECTIONS_KEY: [u8; 2] = [keys::APPROVAL_OPTION, 3];
+
+/// A rejected request, which is remembered for its requester.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rejection {
+    pub id: u64,
+    pub action: String,
+    pub object: String,
+    pub requested_by: Actor,
+    pub rejected_by: Actor,
+    /// When it is no longer reported.
+    pub expires_at: UnixMillis,
+}
+
 /// A change to users, approval requests or the approval rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the records")]
@@ -272,6 +287,13 @@ pub trait AccessQueries: Queries {
     /// The approval request `id`, which may have expired.
     fn approval(&self, id: u64) -> Result<Option<Approval>> {
         self.record(&keys::approval(id))
+    }
+
+    /// The unexpired rejections, oldest first.
+    fn rejections(&self, now: UnixMillis) -> Result<Vec<Rejection>> {
+        let mut rejections: Vec<Rejection> = self.record(&REJECTIONS_KEY)?.unwrap_or_default();
+        rejections.retain(|rejection| now < rejection.expires_at);
+        Ok(rejections)
     }
 
     /// All approval requests, oldest first, including expired ones that have not been removed yet.

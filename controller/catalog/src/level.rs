@@ -31,7 +31,7 @@ pub const OLDEST_SERVED: u8 = 16;
 pub const LOSSES: u8 = 17;
 /// Adds the jobs of undos and the codes of findings, and audits the outcomes of jobs and the changed values of settings.
 /// A withdrawn source stays withdrawn when it is paused. A registration can add streaming to an existing source. Sources of
-/// other kinds than PostgreSQL gain members, and a member can be declared a test.
+/// other kinds than PostgreSQL gain members, and a member can be declared a test. Rejected requests are remembered.
 pub const OUTCOMES: u8 = 18;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version

@@ -1,7 +1,8 @@
 //! `holdfastctl console`: the web interface. The *personal* console listens on loopback, and acts with its user's identity
 //! and keys. The [shared](http::shared) console serves a team through a proxy, and has no keys.
 //!
-//! Pages are rendered on the server and use no JavaScript. Every request passes [`http::guard`] before it reaches a route.
+//! Pages are rendered on the server, and work without their one script. Every request passes [`http::guard`] before it
+//! reaches a route.
 //! [`pages`] uses [`http`], and both use [`view`]; there are no imports in the other direction.
 
 mod http;

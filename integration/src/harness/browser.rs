@@ -38,6 +38,7 @@ impl Browser {
         command
             .arg("--port=0")
             .env("HOME", dir.path())
+            .env("TZ", "UTC")
             .env("TMPDIR", dir.path());
         let driver = Process::start("chromedriver", command, None);
         let line = driver.wait_for_line(0, wait::TIMEOUT, |line| line.contains("successfully on port"));
@@ -177,6 +178,11 @@ impl Browser {
         choose("Paused");
         self.capture(name);
         choose("Auto-reload");
+    }
+
+    /// Changes the browser's own time zone.
+    pub fn set_time_zone(&self, name: &str) {
+        self.devtools("Emulation.setTimezoneOverride", json!({ "timezoneId": name }));
     }
 
     /// Changes the width of the window.

@@ -9,6 +9,7 @@ use holdfast_core::{
 };
 use holdfast_driver_postgres::restore::TargetAction;
 use holdfast_proto::v1;
+use holdfast_restore::path::to_job_text;
 use std::ffi::{OsStr, OsString};
 
 /// A validated restore of one snapshot by an agent.
@@ -205,7 +206,11 @@ fn files_spec(request: &RestoreRequest, snapshot: Bytes) -> Result<v1::RestoreSp
     Ok(v1::RestoreSpec {
         snapshot,
         target: utf8_path(request.to.as_os_str())?,
-        paths: utf8_paths(&files.paths)?,
+        paths: files
+            .paths
+            .iter()
+            .map(|path| to_job_text(path.as_encoded_bytes()))
+            .collect(),
         in_place: files.in_place,
         numeric_owner: files.numeric_owner,
         options: (options != v1::RestoreOptions::default()).then_some(options),

@@ -2,6 +2,7 @@
 
 pub(super) mod chart;
 pub(super) mod command;
+pub(super) mod difference;
 pub(super) mod events;
 pub(super) mod format;
 pub(super) mod history;

@@ -31,6 +31,17 @@ impl Control {
         let sees_all = matches!(actor, Actor::Admin(_))
             || user.is_some_and(|user| user.is_approver() || user.spec.role == UserRole::Auditor);
         let (now, redact) = (self.catalog.now(), self.scope(&actor)?.redactor()?);
+        let rejections: Vec<_> = view
+            .rejections(now)?
+            .into_iter()
+            .filter(|rejection| rejection.requested_by == actor)
+            .map(|rejection| v1::Rejection {
+                id: rejection.id,
+                action: rejection.action,
+                object: rejection.object,
+                rejected_by: rejection.rejected_by.to_string(),
+            })
+            .collect();
         fit_page(limits::LIST_PAGE, |limit| {
             let page = visible_page(
                 after.as_deref(),
@@ -61,6 +72,7 @@ impl Control {
                 approvals: approvals.collect::<Result<_>>()?,
                 next: next_of(&page),
                 required: view.requires_approval()?,
+                rejections: rejections.clone(),
                 reads_required: Some(view.reads_need_approval()?),
             })
         })

@@ -7,13 +7,14 @@
 
 use super::sensitive;
 use crate::{
-    access::{AccessChange, AccessQueries as _, Approval, Operation},
+    access::{AccessChange, AccessQueries as _, Approval, Operation, REJECTIONS_KEY, Rejection},
     apply::{Context, Outcome, refuse},
     audit::{AuditQueries as _, EXEMPTION_KEY, READ_ACTION, READ_RULE_KEY},
     command::{Actor, Command, Reply},
     error::Refusal,
     keys,
     kv::Read,
+    level,
     model::{Admin, ReplicaRecord},
     query::Queries as _,
     settings::{SettingsChange, SettingsQueries as _},
@@ -24,6 +25,8 @@ use holdfast_core::ErrorKind;
 const LIFETIME_MS: u64 = 24 * 3600 * 1000;
 /// Maximum number of open requests per requester.
 const OPEN_MAX: usize = 100;
+/// Maximum number of rejections that are remembered.
+const REJECTIONS_MAX: usize = 50;
 /// Maximum size of an operation's details, in bytes.
 const DETAILS_MAX: usize = 64 * 1024;
 /// The actions that an `Exemption` covers: those needed to restore and to resume backups after a takeover.
@@ -158,6 +161,7 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
     };
     if !approve {
         cx.txn.delete(keys::approval(id));
+        remember_rejection(cx, approval)?;
         return Ok(Reply::Done);
     }
     if !cx.txn.can_approve(actor, &approval)? {
@@ -183,6 +187,26 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
         cx.txn.put(keys::approval(id), &approval)?;
     }
     Ok(Reply::Done)
+}
+
+fn remember_rejection<R: Read>(cx: &mut Context<'_, '_, R>, request: Approval) -> Outcome<()> {
+    if level::in_force(&*cx.txn)? < level::OUTCOMES {
+        return Ok(());
+    }
+    let mut rejections = cx.txn.rejections(cx.now)?;
+    if rejections.len() >= REJECTIONS_MAX {
+        rejections.remove(0);
+    }
+    rejections.push(Rejection {
+        id: request.id,
+        action: request.operation.action,
+        object: request.operation.object,
+        requested_by: request.requested_by,
+        rejected_by: cx.proposal.actor.clone(),
+        expires_at: cx.now.saturating_add(LIFETIME_MS),
+    });
+    cx.txn.put(REJECTIONS_KEY.to_vec(), &rejections)?;
+    Ok(())
 }
 
 /// Enables or disables two-person approval. Either ends the exemption that follows a takeover.

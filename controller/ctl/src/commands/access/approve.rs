@@ -21,6 +21,11 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
     }
     let (required, items) = list(cluster).await?;
     let Some(id) = args.id else {
+        if matches!(format, Format::Table | Format::Wide) {
+            for rejection in rejections(cluster).await? {
+                message!("{rejection}");
+            }
+        }
         return print_list(required, read_rule(cluster).await? == Some(true), &items, format);
     };
     let mut row = items.into_iter().find(|row| row.id == id).ok_or_else(|| {
@@ -81,6 +86,22 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> 
         required.into_inner(),
         approvals.into_iter().map(ApprovalRow::from).collect(),
     ))
+}
+
+/// Returns a sentence for each of the caller's requests that was rejected recently.
+pub(crate) async fn rejections(cluster: &Cluster) -> Result<Vec<String>> {
+    let request = v1::ListApprovalsRequest::default();
+    let response = cluster.call(Control::list_approvals, &request).await?;
+    let sentences = response.rejections.iter().map(|rejection| {
+        let operation = format!("{} {}", rejection.action, rejection.object);
+        escape(&format!(
+            "Your request {} was rejected by {}: {}",
+            rejection.id,
+            rejection.rejected_by,
+            operation.trim_end()
+        ))
+    });
+    Ok(sentences.collect())
 }
 
 /// Whether reading backup content needs approval; `None` if the controller does not support that rule.

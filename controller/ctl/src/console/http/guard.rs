@@ -19,6 +19,7 @@ use holdfast_core::{
     fault::{invalid, not_found},
     message, report,
 };
+use jiff::tz::TimeZone;
 use minijinja::context;
 use serde::Deserialize;
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -34,25 +35,25 @@ const REJECTION_MAX: usize = 4096;
 const SECURITY_HEADERS: &[(&str, &str)] = &[
     (
         "content-security-policy",
-        "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
     ("cache-control", "no-store"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
     // With `no-referrer`, browsers would send `Origin: null` with forms.
     ("referrer-policy", "same-origin"),
+    // This also prevents a downloaded file from running as a script.
     ("x-content-type-options", "nosniff"),
 ];
 
 pub(super) async fn handle(console: Arc<Console>, routes: Router, request: Request) -> Response {
     let theme = cookies(request.headers(), Theme::COOKIE).find_map(Theme::parse);
     let theme = theme.unwrap_or_default();
-    let chosen_zone = cookies(request.headers(), zone::COOKIE).find_map(zone::parse);
+    let time_zone = chosen_zone(request.headers())
+        .or_else(|| cookies(request.headers(), zone::BROWSER_COOKIE).find_map(zone::parse))
+        .unwrap_or_else(zone::system);
     let admitted = admit(&console, theme, routes, request);
-    let mut response = match zone::CURRENT
-        .scope(chosen_zone.unwrap_or_else(zone::system), admitted)
-        .await
-    {
+    let mut response = match zone::CURRENT.scope(time_zone, admitted).await {
         Ok(response) => response,
         Err(failure) => console.refusal(theme, &failure),
     };
@@ -85,6 +86,10 @@ async fn admit(
         "/console.css" if is_read => {
             return Ok(asset("text/css; charset=utf-8", &console.templates.stylesheet));
         }
+        "/console.js" if is_read => {
+            let script = include_str!("../view/templates/console.js");
+            return Ok(asset("text/javascript; charset=utf-8", script));
+        }
         "/icon.svg" if is_read => {
             return Ok(asset("image/svg+xml", include_str!("../view/templates/icon.svg")));
         }
@@ -108,7 +113,8 @@ async fn admit(
         .filter(|_| is_read && decision == Decision::Allowed)
         .map(|target| target.as_str().to_owned());
     let reloads = cookies(request.headers(), RELOAD_COOKIE).all(|value| value != "off");
-    let page = Page::new(console.clone(), visitor, theme, reloads, here);
+    let has_chosen_zone = chosen_zone(request.headers()).is_some();
+    let page = Page::new(console.clone(), visitor, theme, reloads, has_chosen_zone, here);
     request.extensions_mut().insert(page.clone());
 
     let routed = async {
@@ -257,6 +263,10 @@ async fn render_errors(page: &Page, mut response: Response) -> Response {
         _ => invalid(String::from_utf8_lossy(&text)),
     };
     (status, page.failure(&failure.into())).into_response()
+}
+
+fn chosen_zone(headers: &HeaderMap) -> Option<TimeZone> {
+    cookies(headers, zone::COOKIE).find_map(zone::parse)
 }
 
 /// The values of all cookies with this name. A server on another port can add cookies of the same name.

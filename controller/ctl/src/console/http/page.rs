@@ -99,6 +99,8 @@ pub(in crate::console) struct Page {
     theme: Theme,
     /// Whether pages may reload automatically.
     reloads: bool,
+    /// Whether the browser's user has chosen a time zone.
+    has_chosen_zone: bool,
     /// The request's path and query below the base path, if the request can be repeated safely.
     here: Option<String>,
 }
@@ -109,6 +111,7 @@ impl Page {
         visitor: Visitor,
         theme: Theme,
         reloads: bool,
+        has_chosen_zone: bool,
         here: Option<String>,
     ) -> Self {
         Self {
@@ -116,6 +119,7 @@ impl Page {
             visitor,
             theme,
             reloads,
+            has_chosen_zone,
             here,
         }
     }
@@ -181,6 +185,7 @@ impl Page {
             theme => self.theme.name(),
             reloads => self.reloads,
             zone => zone::name(&zone::current()),
+            has_chosen_zone => self.has_chosen_zone,
             program,
             cluster_name => cluster.context.cluster_name.to_string(),
             identity,

@@ -5,7 +5,7 @@ use crate::{
     commands::access::approve,
     console::{
         http::{failure::Reply, page::Page},
-        view::paging::Paged,
+        view::{difference, paging::Paged},
     },
 };
 use axum::{Form, extract::Query};
@@ -32,12 +32,14 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let requests = Paged::of(requests, selection.page, PAGE_SIZE).map(|request| {
         context! {
             details => format!("{:#}", request.details),
+            difference => Value::from(Serde(difference::of_details(&request.details))),
             request => Value::from(Serde(request)),
         }
     });
+    let rejections = approve::rejections(page.cluster()).await?;
     page.render(
         "approvals.html",
-        context! { required, requests => Value::from(Serde(requests)) },
+        context! { required, rejections => Value::from(Serde(rejections)), requests => Value::from(Serde(requests)) },
     )
 }
 

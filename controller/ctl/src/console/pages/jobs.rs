@@ -88,10 +88,8 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
     let cluster = page.cluster();
     // Jobs of all sources (`None`) and of any age (`0`).
     let mut recent = query::recent_jobs(cluster, None, 0, PAGES_MAX).await?;
-    let needle = filter.q.trim().to_lowercase();
-    recent
-        .jobs
-        .retain(|job| job.source.to_string().to_lowercase().contains(&needle));
+    let is_selected = query::name_filter(&filter.q);
+    recent.jobs.retain(|job| is_selected(&job.source.to_string()));
     let (mut finished, mut active): (Vec<JobRow>, Vec<JobRow>) =
         recent.jobs.into_iter().partition(JobRow::is_over);
     if filter.problems {

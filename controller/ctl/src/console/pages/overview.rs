@@ -36,11 +36,12 @@ pub(super) struct Filter {
 
 pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
     let (cluster, start) = (page.cluster(), history::start(format::now()));
-    let (mut status, sources, recent, approvals) = tokio::join!(
+    let (mut status, sources, recent, approvals, rejections) = tokio::join!(
         status::fetch_with_certificates(cluster),
         apply::sources(cluster),
         query::recent_jobs(cluster, None, start, history::PAGES_MAX),
         approve::list(cluster),
+        approve::rejections(cluster),
     );
     let sources = sources?;
     let mut verdicts: HashMap<String, status::Protection> = HashMap::new();
@@ -67,12 +68,13 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
             .unwrap_or("unknown")
     };
 
-    let (has_sources, needle) = (!sources.is_empty(), filter.q.trim().to_lowercase());
+    let has_sources = !sources.is_empty();
+    let is_selected = query::name_filter(&filter.q);
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut listed: Vec<(&str, String, SourceRow)> = Vec::new();
     for source in sources {
         let name = source.name.to_string();
-        if name.to_lowercase().contains(&needle) {
+        if is_selected(&name) {
             let state = state_of(&name);
             *counts.entry(state).or_default() += 1;
             if filter.state.is_empty() || filter.state == state {
@@ -101,6 +103,7 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
         history_cut => section(recent.map(|recent| recent.cut_at)),
         // An error counts as no requests, because some roles may not list approval requests.
         open_requests => Value::from(Serde(approvals.map(|(_, requests)| requests).unwrap_or_default())),
+        rejections => Value::from(Serde(rejections.unwrap_or_default())),
         has_sources,
         counts => Value::from(Serde(counts)),
         rows => Value::from(Serde(rows)),

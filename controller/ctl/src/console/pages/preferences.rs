@@ -38,15 +38,12 @@ pub(super) async fn set_reload(page: Page, Form(choice): Form<Choice>) -> Reply 
 
 pub(super) async fn show_zones(page: Page, Query(choice): Query<Choice>) -> Reply {
     let zones: Value = jiff::tz::db().available().map(|name| name.to_string()).collect();
-    page.render(
-        "zone.html",
-        context! { zones, system => zone::name(&zone::system()), back => choice.back },
-    )
+    page.render("zone.html", context! { zones, back => choice.back })
 }
 
 pub(super) async fn set_zone(page: Page, Form(choice): Form<Choice>) -> Reply {
     let name = match choice.zone.trim() {
-        "" => zone::SYSTEM.to_owned(),
+        "" => zone::UNCHOSEN.to_owned(),
         name => zone::name(&zone::parse(name).ok_or_else(|| {
             invalid(format!("{name} is not a known time zone."))
                 .with_hint("Enter a name such as Europe/Berlin.")

@@ -42,7 +42,7 @@ async fn show_form(page: Page, Query(fields): Query<Fields>) -> Reply {
 }
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
-    let completed = fields.clone().with_proposed_target();
+    let completed = fields.clone().completed();
     match Box::pin(preview::create(&page.cluster().for_request(), &completed)).await {
         Ok(preview) => page.redirect(&format!("/restore/{}", runs.add(preview))),
         // The form is shown again with the user's input.

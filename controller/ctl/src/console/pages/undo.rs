@@ -11,7 +11,7 @@ use crate::{
     cli::UndoArgs,
     console::{
         http::{failure::Reply, page::Page},
-        view::{command::CommandLine, events},
+        view::{command::CommandLine, events, zone},
     },
 };
 use axum::{
@@ -42,6 +42,8 @@ struct Fields {
     skip_tables: String,
     from: String,
     through: String,
+    /// The time zone that the form named for `from` and `through`.
+    zone: String,
     tables: String,
     operation: String,
     include: String,
@@ -72,10 +74,10 @@ impl Fields {
         command.option("conflicts", self.conflicts.trim());
         command.option("retry", self.retry.trim());
         command.flag("lock-tables", !self.lock_tables.is_empty());
+        command.option("from", zone::with_offset(self.from.trim(), &self.zone)?);
+        command.option("through", zone::with_offset(self.through.trim(), &self.zone)?);
         for (option, lines) in [
             ("skip-table", &self.skip_tables),
-            ("from", &self.from),
-            ("through", &self.through),
             ("table", &self.tables),
             ("operation", &self.operation),
             ("include", &self.include),
@@ -131,10 +133,11 @@ async fn show_form(page: Page, State(runs): State<Arc<Runs>>, Query(mut fields):
 }
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
-    let (command, form) = (fields.command()?, fields.view()?);
-    let view = context! { command => command.text(page.cluster()), ..form.clone() };
-    let started =
-        (command.parse::<UndoArgs>()).and_then(|args| runs.preview(page.cluster().for_request(), args, view));
+    let form = fields.view()?;
+    let started = fields.command().and_then(|command| {
+        let view = context! { command => command.text(page.cluster()), ..form.clone() };
+        runs.preview(page.cluster().for_request(), command.parse::<UndoArgs>()?, view)
+    });
     match started {
         Ok(id) => page.redirect(&format!("/undo/{id}")),
         Err(fault) => page.refuse(

@@ -7,6 +7,17 @@ use crate::{
 use holdfast_core::{Result, SourceRef, UnixMillis};
 use holdfast_proto::v1;
 
+/// The test for the names of sources that a typed filter selects. A filter such as `web1/` or `web1/da` names a
+/// complete host. Any other may occur anywhere in the name. Case is ignored.
+pub(in crate::console) fn name_filter(text: &str) -> impl Fn(&str) -> bool + use<> {
+    let text = text.trim().to_lowercase();
+    let names_host = text.contains('/') && !text.starts_with('/');
+    move |name: &str| {
+        let position = name.to_lowercase().find(&text);
+        position.is_some_and(|position| position == 0 || !names_host)
+    }
+}
+
 /// The newest jobs, newest first.
 pub(in crate::console) struct RecentJobs {
     pub(in crate::console) jobs: Vec<JobRow>,
@@ -41,4 +52,22 @@ pub(in crate::console) async fn recent_jobs(
         jobs,
         cut_at: Some(oldest),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_filter_with_a_slash_names_a_complete_host() {
+        for (text, expected) in [
+            (" Web1/ ", [true, false]),
+            ("web1/da", [true, false]),
+            ("web1", [true, true]),
+            ("/data", [true, true]),
+            ("", [true, true]),
+            ("old", [false, true]),
+        ] {
+            let found = ["web1/data", "oldweb1/data"].map(super::name_filter(text));
+            assert_eq!(found, expected, "{text}");
+        }
+    }
 }

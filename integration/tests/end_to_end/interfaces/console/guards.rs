@@ -95,7 +95,7 @@ fn pages_need_the_path_the_cookie_and_the_host(console: &Console, other: &Consol
     let policy = response.header("content-security-policy").unwrap();
     assert!(policy.starts_with("default-src 'none';") && policy.contains("frame-ancestors 'none'"));
     assert!(
-        !policy.contains("unsafe") && !policy.contains("script"),
+        !policy.contains("unsafe") && policy.contains(" script-src 'self';"),
         "{policy}"
     );
     assert_eq!(response.header("cache-control"), Some("no-store"));

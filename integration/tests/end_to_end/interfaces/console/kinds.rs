@@ -289,7 +289,7 @@ fn add_sources_in_the_console(cluster: &Cluster, console: &Console, root: &Path)
     let dir = root.display();
     for (kind, field, value) in [
         ("logs", "logs.files", format!("{dir}/*.log")),
-        ("files", "files.roots", format!("{dir}/m/a\r\n{dir}/m/n/b")),
+        ("files", "files.roots", format!(" {dir}/m/a \r\n{dir}/m/n/b")),
         ("git", "git.roots", format!("{dir}/git")),
         ("postgres_dump", "postgres_dump.instance", "shop".into()),
         ("command", "host", "web1".into()),

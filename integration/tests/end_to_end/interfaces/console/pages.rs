@@ -13,6 +13,8 @@ use std::fs;
 
 /// The name of a missing root. It would be markup if it were not escaped.
 const MISSING: &str = "<i>missing";
+/// The only script of a page.
+pub(super) const SCRIPT: &str = r#"<script src="/console.js" defer></script>"#;
 
 #[test]
 fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
@@ -58,7 +60,7 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
 #[track_caller]
 pub(super) fn page(console: &Console, path: &str) -> Response {
     let response = console.get(path).expect(200);
-    let html = response.html();
+    let html = response.html().replacen(SCRIPT, "", 1);
     for forbidden in ["<script", "<style", " style=", MISSING] {
         assert!(!html.contains(forbidden), "{path} contains {forbidden}");
     }
@@ -115,6 +117,8 @@ fn problems_come_first(console: &Console) {
     };
     assert_eq!(listed("/?state=at-risk"), ["web1/lost"]);
     assert_eq!(listed("/?q=GOOD&page=99"), ["web1/good"]);
+    assert_eq!(listed("/?q=+web1/g+"), ["web1/good"]);
+    assert!(listed("/?q=eb1/").is_empty() && listed("/jobs?q=eb1/").is_empty());
     assert_eq!(listed("/jobs?problems=true"), ["web1/lost"]);
     let _ = page(console, "/?state=protected").shows(&["No source matches"]);
     let _ = page(console, "/source?source=web1/lost").shows(&[

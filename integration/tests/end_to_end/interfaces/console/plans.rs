@@ -74,7 +74,8 @@ fn plans_runs_and_reports_are_shown_as_text_and_reports_verify() {
             400,
         ),
     ] {
-        assert!(!console.get(&path).expect(status).html().contains("<script"));
+        let html = console.get(&path).expect(status).html();
+        assert!(!html.replacen(super::pages::SCRIPT, "", 1).contains("<script"));
     }
     let limited = Console::start_for_new_user(&cluster, "vera", &["--role", "viewer", "--vault", "shop1"]);
     let _ = limited.get("/plans").expect(403).shows(&["Not permitted"]);

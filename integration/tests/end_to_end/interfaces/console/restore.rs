@@ -9,7 +9,7 @@ use holdfast_integration::{
     },
     wait,
 };
-use std::{fs, path::Path};
+use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, path::Path};
 
 /// Submits the restore form. Returns the preview's URL and its page.
 fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
@@ -64,6 +64,7 @@ fn files_are_restored_exactly_as_previewed() {
 
     let on_agent = cluster.dir().join("agent-restores/docs");
     agent_restores_only_to_allowed_targets(&cluster, &console, &docs, &on_agent);
+    an_agent_restores_one_name_that_is_not_utf8(&cluster, &console, &root);
     users_need_keys_rights_and_approval(&cluster, &root);
     offline_agent_is_refused(&mut cluster, &console, &docs, &on_agent);
 }
@@ -82,7 +83,7 @@ fn preview_determines_the_restore(cluster: &Cluster, console: &Console, docs: &P
     let _ = start_and_wait(console, &address).shows(&["Restore succeeded", "2 files"]);
     assert_eq!(read(&to.join("a")), "first");
     fs::remove_dir_all(to).unwrap();
-    let _ = console.post(&format!("{address}/start"), &[]).expect(409);
+    let _ = start_and_wait(console, &address).shows(&["Restore succeeded"]);
     assert!(!to.exists());
     run_command(cluster, &page);
     assert_eq!(read(&to.join("a")), "first");
@@ -183,6 +184,25 @@ fn agent_restores_only_to_allowed_targets(
     assert!(!outside.exists());
 }
 
+/// The spaces around the typed target and the search term are ignored.
+fn an_agent_restores_one_name_that_is_not_utf8(cluster: &Cluster, console: &Console, root: &Path) {
+    let _ = console
+        .get(&format!("/files/search?source={SOURCE}&name=+caf+"))
+        .shows(&["2 matching paths"]);
+    let to = cluster.dir().join("agent-restores/latin1");
+    let path = format!("{}/odd/caf%E9", root.display());
+    let typed = format!(" {} ", to.display());
+    let fields = [
+        ("source", SOURCE),
+        ("agent", "web1"),
+        ("path", &path),
+        ("to", &typed),
+    ];
+    let _ = start_and_wait(console, &preview(console, &fields).0).shows(&["Restore succeeded"]);
+    let odd = to.join(root.strip_prefix("/").unwrap()).join("odd");
+    assert_eq!(entries(&odd), [odd.join(OsStr::from_bytes(b"caf\xe9"))]);
+}
+
 fn offline_agent_is_refused(cluster: &mut Cluster, console: &Console, docs: &Path, on_agent: &Path) {
     let agent = ("agent", "web1");
     let (address, _) = preview_docs(
@@ -229,6 +249,7 @@ fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
     let _ = console
         .follow(post(&first, "start"))
         .shows(&["Restoring", "Cancel restore"]);
+    let _ = console.follow(post(&first, "start")).shows(&["Cancel restore"]);
     let _ = post(&second, "start").expect(409).shows(&["Another restore"]);
     let _ = post(&first, "cancel").expect(303);
     cluster.controller().resume();
@@ -277,7 +298,7 @@ fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
         .ok();
     let _ = start_and_wait(&operator, &address).shows(&["Restore succeeded"]);
     assert!(!entries(&to).is_empty());
-    let _ = operator.post(&format!("{address}/start"), &[]).expect(409);
+    let _ = start_and_wait(&operator, &address).shows(&["Restore succeeded"]);
 }
 
 #[test]

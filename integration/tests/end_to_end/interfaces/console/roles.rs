@@ -56,6 +56,12 @@ fn pages_follow_the_role_and_a_second_person_approves() {
     let _ = second
         .follow(decide(&second, "false"))
         .shows(&["No open requests"]);
+    let rejected = "was rejected by user/bob: snapshot.delete";
+    for path in ["/", "/approvals"] {
+        let _ = first.get(path).shows(&[rejected]);
+        assert!(!second.get(path).text().contains(rejected), "{path}");
+    }
+    assert!(cluster.ctl(["approve"]).ok().stderr.contains(rejected));
     let _ = delete().expect_code(APPROVAL_NEEDED);
     let _ = second.follow(decide(&second, "true")).shows(&["Approved by"]);
     let _ = delete().ok();

@@ -222,6 +222,9 @@ fn roles_and_approvals_apply(cluster: &Cluster, console: &Console) {
     );
     let waiting = proceed(console, &preview, &[]).shows(&["Approval required"]);
     let _ = console.get("/").shows(&["1 open request", "rare (pending"]);
+    let _ = console
+        .get("/approvals")
+        .shows(&["Difference", "- daily: 30", "+ daily: 2"]);
     assert_eq!(document(cluster, "policies", "rare")["keep"]["daily"], 30);
     let id = cluster.ctl(["approve", "-o", "name"]).ok().text();
     let _ = cluster

@@ -18,6 +18,11 @@ fn settled(console: &Console, answer: Response) -> (Response, String) {
     (page, address)
 }
 
+/// Confirms a preview, and returns the next page without waiting for any work.
+fn confirm(console: &Console, address: &str) -> Response {
+    console.follow(console.post(&format!("{address}/start"), &[]))
+}
+
 fn undo_links(console: &Console) -> Vec<String> {
     let page = console.get(&format!("/source?source={SOURCE}&events=1"));
     let links = page.shows(&["shop.public.users"]).links().into_iter();
@@ -50,17 +55,30 @@ fn an_incident_is_previewed_and_undone_once() {
     );
     let form = console.get(&links[0]);
 
+    // Only the server and "Skip conflicts" precede the folded options, which open for a refused time.
+    let html = form.html();
+    let (unfolded, _) = html.split_once("<details>").unwrap();
+    assert_eq!(unfolded.matches("<label").count(), 2);
+    let skipped_hour = [("from", "2027-03-28 02:30"), ("zone", "Europe/Berlin")];
+    let refused = console.submit(&form, &skipped_hour).expect(400);
+    assert!(
+        refused
+            .shows(&["does not exist"])
+            .html()
+            .contains("<details open>")
+    );
+
     // A user without the data keys gets no preview.
     let viewer = Console::start_for_new_user(cluster, "viewer", &["--role", "viewer"]);
     let fields = [("source", SOURCE), ("event", &event), ("into", &url)];
     let (page, address) = settled(&viewer, viewer.post("/undo/preview", &fields));
     let _ = page.shows(&["Not permitted"]);
-    let _ = viewer.post(&format!("{address}/start"), &[]).expect(409);
+    let _ = confirm(&viewer, &address).shows(&["Not permitted"]);
 
     // A conflict prevents the confirmation.
     let (page, address) = settled(&console, console.submit(&form, &[("into", &url)]));
     let page = page.shows(&["Nothing was changed, because of 1 conflict"]);
-    let _ = console.post(&format!("{address}/start"), &[]).expect(409);
+    let _ = confirm(&console, &address).shows(&["Nothing was changed, because of 1 conflict"]);
 
     let (page, address) = settled(&console, console.submit(&page, &[("skip_conflicts", "on")]));
     let preview = page.shows(&[
@@ -85,7 +103,7 @@ fn an_incident_is_previewed_and_undone_once() {
         shop.sql("SELECT count(*), max(name) FILTER (WHERE id = '<b>7') FROM users"),
         "1500|newcomer"
     );
-    let _ = console.post(&format!("{address}/start"), &[]).expect(409);
+    let _ = confirm(&console, &address).shows(&["undone, except for 1 conflict"]);
     shop.world.archive_all();
     // The conflict remains, so the event can still be undone.
     let page = console.get(&format!("/source?source={SOURCE}&events=1"));

@@ -41,7 +41,7 @@ struct SearchResult {
 }
 
 pub(super) async fn names(page: Page, Query(location): Query<Location>) -> Reply {
-    let (source, name) = (location.source()?.to_string(), location.name.clone());
+    let (source, name) = (location.source()?.to_string(), location.name.trim().to_owned());
     if name.len() > NAME_MAX {
         return Err(invalid(format!("The search text is longer than {NAME_MAX} bytes.")).into());
     }

@@ -44,7 +44,10 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the restore in a task, so that it does not depend on the browser's connection.
 pub(super) fn start(cluster: Cluster, runs: &Arc<Runs>, id: u64) -> Result<()> {
-    let (pending, controls) = runs.claim(id)?;
+    // A repeated submission only shows the run.
+    let Some((pending, controls)) = runs.claim(id)? else {
+        return Ok(());
+    };
     let runs = Arc::clone(runs);
     tokio::spawn(async move {
         let state = run(&cluster, pending, controls).await;

@@ -87,8 +87,17 @@ pub(super) enum Target {
 }
 
 impl Fields {
-    /// Fills an empty target directory with the form's proposal for the chosen host.
-    pub(super) fn with_proposed_target(mut self) -> Self {
+    /// Removes the spaces around typed paths, and fills an empty target directory with the form's proposal for the
+    /// chosen host.
+    pub(super) fn completed(mut self) -> Self {
+        // The original directory of files comes from the snapshot, so its spaces are part of its name.
+        let to = (self.layout != "original").then_some(&mut self.to);
+        for path in [&mut self.password_file, &mut self.tls_ca_file]
+            .into_iter()
+            .chain(to)
+        {
+            *path = path.trim().to_owned();
+        }
         if self.to.is_empty() {
             let proposed = if self.agent.is_empty() {
                 &self.proposed_local

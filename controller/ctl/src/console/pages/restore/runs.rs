@@ -88,8 +88,8 @@ impl Runs {
     }
 
     /// Marks a previewed restore as started, and returns it with its controls. Of several concurrent calls, only one
-    /// succeeds.
-    pub(super) fn claim(&self, id: u64) -> Result<(Pending, Controls)> {
+    /// succeeds; the others return `None`.
+    pub(super) fn claim(&self, id: u64) -> Result<Option<(Pending, Controls)>> {
         let mut runs = self.0.lock();
         let is_busy = runs.values().any(|run| matches!(run.state, State::Running(_)));
         let run = find(&mut runs, id)?;
@@ -98,12 +98,7 @@ impl Runs {
         let pending = match &run.state {
             State::Previewed(pending, _) | State::NeedsApproval(pending, _) => Arc::clone(pending),
             State::Expired => return conflict("This preview has expired.", "Preview the restore again."),
-            _ => {
-                return conflict(
-                    "This restore has already been started.",
-                    "Go back and reload the page to see its state.",
-                );
-            }
+            _ => return Ok(None),
         };
         let controls = Controls {
             target: pending.destination.clone(),
@@ -121,7 +116,7 @@ impl Runs {
             true => State::Running(controls.clone()),
             false => State::Submitting,
         };
-        Ok((pending, controls))
+        Ok(Some((pending, controls)))
     }
 
     /// The restore that runs in this process, if any.

@@ -5,6 +5,7 @@ use super::objects::Kind;
 use holdfast_core::{Result, fault::invalid};
 use holdfast_kind::document::Input::{self, Flag, Lines, Number, Section, Text, Words};
 use serde_json::Value as Json;
+use std::collections::BTreeSet;
 
 /// A setting's path in its document, which is also the name of its field, and its type.
 pub(super) struct Setting(pub(super) String, Input);
@@ -77,7 +78,8 @@ impl Setting {
     /// as it is.
     pub(super) fn write(&self, document: &mut Json, text: &str) -> Result<()> {
         let path = self.0.as_str();
-        if text.lines().eq(self.read(document).lines()) {
+        let current = self.read(document);
+        if text.lines().eq(current.lines()) {
             return Ok(());
         }
         let is_filled = |item: &&str| !item.trim().is_empty();
@@ -93,8 +95,16 @@ impl Setting {
                         .into(),
                 )
             }
-            // Spaces can be part of a path.
-            Lines => Some(text.lines().filter(is_filled).collect()),
+            // Spaces around a line are part of a path only if the document already has that line.
+            Lines => {
+                let known: BTreeSet<&str> = current.lines().collect();
+                let lines = text.lines().filter(is_filled);
+                Some(
+                    lines
+                        .map(|line| if known.contains(line) { line } else { line.trim() })
+                        .collect(),
+                )
+            }
             Words => Some(text.split([',', ' ']).filter(is_filled).collect()),
         };
         let (parent, key) = match (document.as_object_mut(), path.split_once('.')) {

@@ -102,13 +102,12 @@ impl Runs {
         Ok(id)
     }
 
-    /// Starts the undo of a preview. Of several concurrent calls, only one succeeds.
+    /// Starts the undo of a preview. Does nothing unless the preview can be confirmed; the run's page shows why.
     pub(super) fn commit(self: &Arc<Self>, cluster: Cluster, id: usize) -> Result<()> {
         let mut runs = self.0.lock();
         let run = find(&mut runs, id)?;
         let Some(prepared) = run.prepared.take() else {
-            let refusal = conflict("This preview cannot be confirmed, or has been already.");
-            return Err(refusal.with_hint("Go back and reload the page to see its state."));
+            return Ok(());
         };
         (run.state, run.result, run.is_working) = ("running", context! {}, true);
         self.spawn(id, cluster, async move |cluster| {

@@ -2,14 +2,17 @@
 
 use super::{
     monitor::{ENTER, TAB},
-    restore::preview_and_restore,
+    restore::{open_source, preview_and_restore},
 };
-use holdfast_integration::harness::{
-    Cluster, Receiver,
-    browser::{Browser, NARROW, WIDTH},
-    console::Console,
+use holdfast_integration::{
+    harness::{
+        Cluster, Receiver,
+        browser::{Browser, NARROW, WIDTH},
+        console::Console,
+    },
+    wait,
 };
-use std::fs;
+use std::{fs, path::Path};
 
 #[test]
 #[ignore = "needs chromium and chromedriver; integration/run.sh --long runs it"]
@@ -46,6 +49,63 @@ fn an_administrator_puts_a_file_back_and_adds_a_channel() {
     browser.capture("restore-refused");
 
     manage_a_channel(&browser);
+    the_zone_of_the_browser_applies(&browser);
+    a_long_name_fits_the_tables(&cluster, &browser, &root);
+    a_double_click_submits_once(&browser);
+    a_reload_keeps_the_filter_and_open_lists(&browser);
+}
+
+fn the_zone_of_the_browser_applies(browser: &Browser) {
+    browser.set_time_zone("Asia/Tokyo");
+    browser.press("Jobs");
+    browser.wait_for("//footer[contains(., 'JST')]");
+    // A chosen zone takes precedence until it is cleared.
+    for (current, chosen, abbreviation) in [("Asia/Tokyo", "UTC", "UTC"), ("UTC", "", "JST")] {
+        browser.press(current);
+        browser.fill("zone", chosen);
+        browser.press("Save");
+        browser.wait_for(&format!(
+            "//main[.//h1='Jobs']/footer[contains(., '{abbreviation}')]"
+        ));
+    }
+}
+
+fn a_long_name_fits_the_tables(cluster: &Cluster, browser: &Browser, root: &Path) {
+    let source = format!("web1/{}", "w".repeat(60));
+    cluster.apply_source(&source, root);
+    let _ = cluster.backup(&source).ok();
+    let fits = "[...document.querySelectorAll('.scroll')].every(box => box.scrollWidth <= box.clientWidth)";
+    for label in ["Jobs", "Audit log"] {
+        browser.press(label);
+        browser.wait_for(&format!("//main[.//h1='{label}']//td[contains(., '{source}')]"));
+        assert_eq!(browser.evaluate(fits), true, "{label}");
+    }
+    let object_width = browser.evaluate("document.querySelector('td[data-label=Object]').clientWidth");
+    assert!(object_width.as_u64().unwrap() > WIDTH / 3, "{object_width}");
+}
+
+/// A second submission of "Back up now" would be refused, because the backup is running.
+fn a_double_click_submits_once(browser: &Browser) {
+    open_source(browser, "web1/uploads");
+    let double_click = "(form => [1, 2].map(() => form.dispatchEvent(\
+        new SubmitEvent('submit', { bubbles: true, cancelable: true }))))\
+        (document.querySelector('form[action$=backup]'))";
+    assert_eq!(browser.evaluate(double_click), serde_json::json!([true, false]));
+}
+
+fn a_reload_keeps_the_filter_and_open_lists(browser: &Browser) {
+    browser.press("Overview");
+    browser.wait_for("//h1[.='Overview']");
+    browser.fill("q", "upl");
+    browser.evaluate(
+        "(document.querySelectorAll('details').forEach(list => list.open = true), \
+         document.body.id = 'old', setTimeout(() => location.reload()))",
+    );
+    browser.wait_for("//body[not(@id)]//footer");
+    let is_kept = "document.activeElement.value == 'upl' && !document.querySelector('details:not([open])')";
+    wait::until("the restored filter", || {
+        (browser.evaluate(is_kept) == true).then_some(())
+    });
 }
 
 fn the_narrow_layout_works_by_keyboard(browser: &Browser, console: &Console) {
