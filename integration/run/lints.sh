@@ -20,6 +20,7 @@ run_lints() {
     step "features of the tests" check_test_features
     step "programs without tests" check_programs_have_no_tests
     check_workflows
+    check_javascript
     check_fuzz_locks
     check_licences
     if fetch_grpc_clients; then
@@ -123,6 +124,16 @@ check_workflows() {
         step "workflows" "$prefix/bin/actionlint" .github/workflows/*.yml
     else
         not_tested "workflows" "actionlint could not be installed with micromamba"
+    fi
+}
+
+check_javascript() {
+    local prefix=$CARGO_TARGET_DIR/tools/biome-$BIOME_VERSION
+    if fetch_linter "$prefix" biome "$BIOME_VERSION"; then
+        step "JavaScript lints" "$prefix/bin/biome" lint --error-on-warnings \
+            controller/ctl/src/console/view/templates/*.js integration/src/harness/*.js
+    else
+        not_tested "JavaScript lints" "biome could not be installed with micromamba"
     fi
 }
 

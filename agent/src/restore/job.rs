@@ -13,7 +13,7 @@ use holdfast_engine::{
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec};
 use holdfast_restore::{
     Layout, OwnerInDoubt, Owners, Progress, RestoreOptions, RestoreReport, Snapshot, extra_paths,
-    plan::IfExists, restore,
+    path::from_job_text, plan::IfExists, restore,
 };
 use std::{path::Path, sync::Arc};
 
@@ -50,7 +50,7 @@ pub(crate) async fn execute(
     let progress = Arc::new(Progress::default());
     let restores_privileges = kinds::restores_privileges(context, &snapshot);
     let options = RestoreOptions {
-        paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+        paths: paths.iter().map(|path| from_job_text(path)).collect(),
         in_place: *in_place,
         owners: if *numeric_owner {
             Owners::ByNumber

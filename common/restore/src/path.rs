@@ -18,13 +18,17 @@ pub fn shown(path: &[u8]) -> String {
     text
 }
 
+/// The start of an encoded path in a job. No snapshot has an entry named `..`, so an encoded path cannot be mistaken for
+/// a real one, and an agent that does not decode it fails the job.
+const ENCODED_PREFIX: &str = "../";
+
 /// Encodes a path for a job, whose paths are text. A UTF-8 path is unchanged. In any other, invalid bytes and
-/// backslashes are written as in `caf\x{e9}`. This differs from [`shown`], whose form also occurs in real names.
+/// backslashes are escaped, as in `..//srv/caf\x{e9}`.
 pub fn to_job_text(path: &[u8]) -> String {
     if let Ok(text) = str::from_utf8(path) {
         return text.to_owned();
     }
-    let mut text = String::new();
+    let mut text = ENCODED_PREFIX.to_owned();
     for chunk in path.utf8_chunks() {
         text.push_str(&chunk.valid().replace('\\', r"\x{5c}"));
         for byte in chunk.invalid() {
@@ -34,9 +38,14 @@ pub fn to_job_text(path: &[u8]) -> String {
     text
 }
 
-/// The reverse of [`to_job_text`]. Returns `None` unless `text` encodes a path that is not UTF-8.
-pub(crate) fn from_job_text(text: &[u8]) -> Option<Vec<u8>> {
-    let mut parts = str::from_utf8(text).ok()?.split('\\');
+/// The reverse of [`to_job_text`].
+pub fn from_job_text(text: &str) -> Vec<u8> {
+    decode(text).unwrap_or_else(|| text.as_bytes().to_vec())
+}
+
+/// Returns `None` unless `text` encodes a path that is not UTF-8.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    let mut parts = text.strip_prefix(ENCODED_PREFIX)?.split('\\');
     let mut path = parts.next()?.as_bytes().to_vec();
     for part in parts {
         let (digits, rest) = part.strip_prefix("x{")?.split_once('}')?;
@@ -71,12 +80,12 @@ mod tests {
 
     #[test]
     fn only_paths_that_are_not_utf8_are_encoded_for_jobs() {
-        assert_eq!(to_job_text(b"/caf\xe9"), r"/caf\x{e9}");
+        assert_eq!(to_job_text(b"/caf\xe9"), r"..//caf\x{e9}");
         let odd = b"/\xe2\x82/a\\x{e9}*\xff}";
-        assert_eq!(from_job_text(to_job_text(odd).as_bytes()).unwrap(), odd);
-        for text in ["/café", r"/a\*", r"/caf\xe9", r"/\x{2f}"] {
+        assert_eq!(from_job_text(&to_job_text(odd)), odd);
+        for text in ["/café", r"/a\*", r"/caf\xe9", r"/caf\x{e9}", r"../\x{2f}"] {
             assert_eq!(to_job_text(text.as_bytes()), text);
-            assert_eq!(from_job_text(text.as_bytes()), None);
+            assert_eq!(from_job_text(text), text.as_bytes());
         }
     }
 

@@ -7,7 +7,7 @@ use super::side_files;
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
     files::options::{Layout, RestoreOptions},
-    path::{from_job_text, join_path, names},
+    path::{join_path, names},
     pattern,
     read::{
         tree::descend,
@@ -162,11 +162,7 @@ pub(super) fn select_trees<'s>(
     let mut patterns = Vec::new();
     let mut literal = Vec::new();
     for path in paths {
-        let resolved = match (snapshot.resolve_all(opener, path), from_job_text(path)) {
-            (Err(RestoreError::NoSuchPath(_)), Some(decoded)) => snapshot.resolve_all(opener, &decoded),
-            (resolved, _) => resolved,
-        };
-        match resolved {
+        match snapshot.resolve_all(opener, path) {
             // A file name may contain `*`, so a path is treated as a pattern only if it does not exist literally.
             Err(RestoreError::NoSuchPath(_)) if pattern::is_pattern(path) => patterns.push(path),
             outcome => literal.extend(outcome?),

@@ -1,4 +1,5 @@
 // The console's only script. Every page also works without it.
+// biome-ignore lint/suspicious/noRedundantUseStrict: this file is not a module
 "use strict";
 
 // A form that is submitted again within this time was double-clicked.
@@ -11,6 +12,7 @@ function reportZone(pageZone) {
   const cookie = `holdfast_browser_zone=${zone}`;
   const isReported = () => document.cookie.split("; ").includes(cookie);
   if (pageZone && zone !== pageZone && !isReported()) {
+    // biome-ignore lint/suspicious/noDocumentCookie: cookieStore exists only in secure contexts
     document.cookie = `${cookie}; Path=/; SameSite=Lax`;
     if (isReported()) {
       location.reload();
@@ -37,7 +39,9 @@ function keepStateOverReloads() {
   const lists = [...document.querySelectorAll("details")];
   const saved = JSON.parse(sessionStorage.getItem(SAVED_STATE));
   if (saved?.address === address) {
-    lists.forEach((list, index) => (list.open ||= saved.open[index]));
+    for (const [index, list] of lists.entries()) {
+      list.open ||= saved.open[index];
+    }
     if (filter && saved.filter) {
       filter.value = saved.filter.text;
       if (saved.filter.hasFocus) {
