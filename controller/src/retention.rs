@@ -6,6 +6,7 @@
 mod extras;
 pub mod groups;
 mod intact_copies;
+pub mod preview;
 pub mod retired;
 pub mod streams;
 pub mod wal;

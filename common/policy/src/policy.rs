@@ -23,7 +23,7 @@ const SPREAD_MAX_MS: u64 = 24 * 3_600_000;
 /// Maximum count in one retention rule: a century of days.
 const COUNT_MAX: u32 = 36_500;
 /// Default of `keep.at_least`, the minimum number of complete snapshots to retain.
-const DEFAULT_AT_LEAST: u32 = 3;
+pub(crate) const DEFAULT_AT_LEAST: u32 = 3;
 /// Default of `max_lag`, the time by which a site may lag behind.
 const DEFAULT_MAX_LAG_MS: u64 = 24 * 3_600_000;
 

@@ -1,7 +1,7 @@
 //! Describes schedules and retention rules in words. A description is exact: an expression that has none is shown as it
 //! is.
 
-use crate::{Policy, duration::millis};
+use crate::{Policy, duration::millis, policy::DEFAULT_AT_LEAST};
 use holdfast_core::count_of;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -71,14 +71,15 @@ impl Policy {
             .periods()
             .map(|(count, unit, _)| count_of(count, unit))
             .collect();
+        let at_least = keep.at_least.unwrap_or(DEFAULT_AT_LEAST);
         let rules = [
             (keep.last > 0).then(|| format!("the newest {}", count_of(keep.last, "snapshot"))),
             keep.within
                 .as_ref()
                 .map(|age| format!("all snapshots of the last {age}")),
             (!periods.is_empty()).then(|| format!("the last snapshot of each of {}", list(&periods))),
-            keep.at_least
-                .map(|count| format!("at least {}", count_of(count, "snapshot"))),
+            (at_least > keep.last).then(|| format!("at least {}", count_of(at_least, "snapshot"))),
+            (!keep.manual).then(|| "all manual backups".to_owned()),
             keep.recovery
                 .as_ref()
                 .map(|age| format!("point-in-time recovery for {age}")),
@@ -307,11 +308,16 @@ mod tests {
             (r#""schedule":"@daily""#, "all snapshots"),
             (
                 r#""keep":{"last":5,"within":"2d"}"#,
-                "the newest 5 snapshots; all snapshots of the last 2d",
+                "the newest 5 snapshots; all snapshots of the last 2d; all manual backups",
+            ),
+            (
+                r#""keep":{"last":1,"manual":true}"#,
+                "the newest 1 snapshot; at least 3 snapshots",
             ),
             (
                 r#""keep":{"daily":14,"weekly":8,"yearly":1,"recovery":"14d"}"#,
-                "the last snapshot of each of 14 days, 8 weeks and 1 year; point-in-time recovery for 14d",
+                "the last snapshot of each of 14 days, 8 weeks and 1 year; at least 3 snapshots; all manual backups; \
+                 point-in-time recovery for 14d",
             ),
         ] {
             assert_eq!(policy(settings).describe_retention(), words);

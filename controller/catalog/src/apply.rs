@@ -161,7 +161,12 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
 
 /// Executes a command on `state` and discards its changes. Two-person approval is not checked.
 pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Reply> {
-    let now = state.catalog_time()?;
+    simulate(&mut Txn::new(state), actor, command)
+}
+
+/// Like [`preview`], but leaves the changes in `txn`, which must not be written.
+pub fn simulate<R: Read>(txn: &mut Txn<'_, R>, actor: Actor, command: Command) -> Result<Reply> {
+    let now = txn.catalog_time()?;
     let proposal = Proposal {
         request: None,
         time: now,
@@ -174,7 +179,7 @@ pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Rep
         replication: crate::model::Replication::default(),
     };
     let mut context = Context {
-        txn: &mut Txn::new(state),
+        txn,
         index: 0,
         now,
         proposal: &proposal,

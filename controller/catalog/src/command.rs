@@ -560,3 +560,26 @@ pub enum Command {
         gaps: crate::stream_gaps::StreamGaps,
     },
 }
+
+impl Command {
+    /// The command that applies the settings in a source's record.
+    pub fn put_source(source: &Source, policy: PolicyChange) -> Self {
+        match &source.spec {
+            Some(spec) => Self::PutSourceSpec {
+                source: source.source.clone(),
+                document: source.document.clone(),
+                spec: spec.clone(),
+                limits: source.limits,
+                policy,
+            },
+            None => Self::PutSource {
+                source: source.source.clone(),
+                document: source.document.clone(),
+                files: source.files.clone(),
+                postgres: source.postgres.clone(),
+                limits: source.limits,
+                policy,
+            },
+        }
+    }
+}

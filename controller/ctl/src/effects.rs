@@ -2,6 +2,7 @@
 //! review of approval requests share these descriptions. An *effect* is one such description, as a phrase for the user.
 
 pub(crate) mod approval;
+pub(crate) mod retention;
 
 use holdfast_core::Name;
 use holdfast_kind::document::{Narrowing, Setting};

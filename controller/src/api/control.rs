@@ -28,6 +28,7 @@ mod stores;
 mod succession;
 mod takeover;
 mod undo;
+mod usage;
 mod users;
 mod vaults;
 
@@ -410,6 +411,7 @@ control_service! {
     claim_store: ClaimStoreRequest -> ClaimStoreResponse;
     migrate_store: MigrateStoreRequest -> MigrateStoreResponse;
     get_primary_store: GetPrimaryStoreRequest -> GetPrimaryStoreResponse;
+    get_store_usage: GetStoreUsageRequest -> GetStoreUsageResponse;
     protect_snapshot: ProtectSnapshotRequest -> ProtectSnapshotResponse;
     put_address: PutAddressRequest -> PutAddressResponse;
     delete_agent: DeleteAgentRequest -> DeleteAgentResponse;
@@ -460,6 +462,7 @@ control_service! {
     list_group_runs: ListGroupRunsRequest -> ListGroupRunsResponse;
     list_schedule: ListScheduleRequest -> ListScheduleResponse;
     plan_retention: PlanRetentionRequest -> PlanRetentionResponse;
+    preview_retention: PreviewRetentionRequest -> PreviewRetentionResponse;
     accept_change: AcceptChangeRequest -> AcceptChangeResponse;
     accept_loss: AcceptLossRequest -> AcceptLossResponse;
     resume_retention: ResumeRetentionRequest -> ResumeRetentionResponse;

@@ -31,6 +31,17 @@ pub fn expired_ranges(
     policy: Option<&CompiledPolicy>,
     now: Now,
 ) -> Result<Option<JournalExpiry>> {
+    unneeded_ranges(view, source, policy, now, GC_BATCH)
+}
+
+/// Like [`expired_ranges`], with batches of up to `max` entries.
+pub(super) fn unneeded_ranges(
+    view: &impl Queries,
+    source: &Source,
+    policy: Option<&CompiledPolicy>,
+    now: Now,
+    max: usize,
+) -> Result<Option<JournalExpiry>> {
     if !source.has_stream_journal() || source.open_session.is_some() {
         return Ok(None);
     }
@@ -42,7 +53,7 @@ pub fn expired_ranges(
     // Collect entries until the first one that is needed, or until the batch is full. Returning `false` stops the
     // iteration.
     view.each_range(source, None, |range, file| {
-        has_remaining = files.len() == GC_BATCH || needed.includes(&range, file.at);
+        has_remaining = files.len() == max || needed.includes(&range, file.at);
         if !has_remaining {
             files.push(file.name);
         }

@@ -47,6 +47,26 @@ pub fn expired_wal(
     policy: &CompiledPolicy,
     now: Now,
 ) -> Result<Option<JournalExpiry>> {
+    let Some(mut expiry) = unneeded_wal(view, source, policy, now, GC_BATCH)? else {
+        return Ok(None);
+    };
+    // With no expired files left, delete streamed WAL that an archived segment has replaced.
+    if expiry.files.is_empty() && expiry.generation == source.generation() {
+        let size = ranges::segment_size(view, source)?;
+        expiry.files = ranges::superseded(view, source, size, now, GC_BATCH)?;
+    }
+    Ok(Some(expiry))
+}
+
+/// Returns up to `max` files of one journal generation that the policy does not retain; `None` while all must be
+/// retained.
+pub(super) fn unneeded_wal(
+    view: &impl Queries,
+    source: &Source,
+    policy: &CompiledPolicy,
+    now: Now,
+    max: usize,
+) -> Result<Option<JournalExpiry>> {
     let name = &source.source;
     if source.journal.is_none() || source.open_session.is_some() || policy.policy.keep.is_none() {
         return Ok(None);
@@ -67,8 +87,10 @@ pub fn expired_wal(
         if !is_recent(closed.closed_at)
             && !is_closed_journal_needed(generation, &snapshots, window.unwrap_or(u64::MAX))
         {
-            let files = view.journal_files(name, generation, None, GC_BATCH)?.items;
-            let files = files.into_iter().map(|file| file.name).collect();
+            let files = paged(|after, limit| view.journal_files(name, generation, after, limit)).take(max);
+            let files = files
+                .map(|file| file.map(|file| file.name))
+                .collect::<Result<_>>()?;
             return Ok(Some(JournalExpiry {
                 generation,
                 files,
@@ -98,13 +120,9 @@ pub fn expired_wal(
         if !is_recent(file.at) && !needed.as_ref().is_some_and(is_needed) {
             files.push(file.name);
         }
-        if files.len() >= GC_BATCH {
+        if files.len() >= max {
             break;
         }
-    }
-    // With no expired files left, delete streamed WAL that an archived segment has replaced.
-    if files.is_empty() {
-        files = ranges::superseded(view, source, size, now, GC_BATCH)?;
     }
     Ok(Some(JournalExpiry {
         generation,

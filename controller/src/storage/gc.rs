@@ -12,6 +12,7 @@
 //! original is deleted. After a crash at any step, [`Gc::resume`] can end the run, and the next run does the remaining
 //! work.
 
+mod accounting;
 mod bucket;
 mod condemn;
 mod damage;
@@ -30,6 +31,7 @@ mod takeover;
 mod unknown;
 mod usage;
 
+pub use accounting::SourceUsage;
 pub(crate) use mark::LIVE_MAX;
 pub use plan::{PackPlan, Plan};
 pub use reimport::UnknownRoots;
@@ -137,6 +139,8 @@ pub struct Gc {
     absent_at_repair: Arc<parking_lot::Mutex<HashMap<VaultId, Vec<Object>>>>,
     /// Held by a manual run, including while it waits for the automatic run to finish.
     manual: Arc<Mutex<()>>,
+    /// Held while a vault is measured, which bounds the memory of concurrent requests.
+    measuring: Arc<Mutex<()>>,
     /// The snapshots and pages that were in the store but not in the catalog at the last check.
     unknown: Arc<parking_lot::Mutex<UnknownRoots>>,
     /// The live chunks of the largest vault in the last run.
@@ -162,6 +166,7 @@ impl Gc {
             repaired_for_readers: Arc::default(),
             absent_at_repair: Arc::default(),
             manual: Arc::default(),
+            measuring: Arc::default(),
             unknown: Arc::default(),
             live_chunks_max: Arc::default(),
             completed_runs: Arc::default(),

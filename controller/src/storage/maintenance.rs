@@ -3,13 +3,16 @@
 use crate::{
     catalog::Actor,
     error::Result,
-    storage::gc::{Takeover, UnknownRoots},
+    storage::gc::{SourceUsage, Takeover, UnknownRoots},
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use holdfast_core::{Name, RequestId, VaultId};
+use holdfast_core::{Name, RequestId, SnapshotId, SourceRef, VaultId};
 use holdfast_proto::v1;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    time::Duration,
+};
 
 /// What the maintenance of the primary store has observed in this tenure.
 #[derive(Debug, Clone, Default)]
@@ -71,6 +74,10 @@ pub trait Maintenance: Send + Sync {
         request: Option<RequestId>,
         options: &v1::GcRequest,
     ) -> Result<v1::GcResponse>;
+    /// Measures the sources that have data in `vaults`.
+    async fn usage(&self, vaults: &[VaultId]) -> Result<BTreeMap<SourceRef, SourceUsage>>;
+    /// The bytes that become garbage if these snapshots and journal pages are removed, by source.
+    async fn freed_bytes(&self, expiring: HashSet<SnapshotId>) -> Result<BTreeMap<SourceRef, u64>>;
     /// Updates a vault's record of lost data if a missing object has returned to the primary store.
     async fn repair_if_returned(&self, vault: VaultId) -> Result<()>;
     /// Verifies the stores' content. Streams findings as they occur, then a summary.

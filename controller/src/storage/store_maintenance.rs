@@ -7,7 +7,7 @@ use crate::{
     raft::Catalog,
     storage::{
         catalog_backup::{CatalogBackupWriter, check_key_objects, key_objects_in},
-        gc::{Gc, GcOptions, GcReport, TAKEOVER_HINT, Takeover, UnknownRoots},
+        gc::{Gc, GcOptions, GcReport, SourceUsage, TAKEOVER_HINT, Takeover, UnknownRoots},
         ingest::{Ingest, is_in_reserve},
         maintenance::{Maintenance, MaintenanceState},
         primary::reason_of,
@@ -17,11 +17,14 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use holdfast_core::{ErrorKind, Name, RequestId, VaultId, limits};
+use holdfast_core::{ErrorKind, Name, RequestId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_net::sealed;
 use holdfast_proto::v1;
 use holdfast_store::{Finished, ObjectName, Store, StoreError};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 /// Maximum number of names tried for a new key object before giving up.
 const KEY_NAME_ATTEMPTS_MAX: u32 = 64;
@@ -184,6 +187,14 @@ impl Maintenance for StoreMaintenance {
             snapshots_forgotten, packs_kept, packs_deleted, packs_rewritten, bytes_freed, chunks_live, chunks_dead,
             unknown_roots, snapshots_too_new, too_new_until,
         }))
+    }
+
+    async fn usage(&self, vaults: &[VaultId]) -> Result<BTreeMap<SourceRef, SourceUsage>> {
+        self.gc.usage(vaults).await
+    }
+
+    async fn freed_bytes(&self, expiring: HashSet<SnapshotId>) -> Result<BTreeMap<SourceRef, u64>> {
+        self.gc.freed_bytes(expiring).await
     }
 
     async fn repair_if_returned(&self, vault: VaultId) -> Result<()> {

@@ -293,3 +293,43 @@ fn an_increment_that_missed_a_change_is_no_base() {
     assert_eq!(newest_restorable(kv, &record).unwrap(), None);
     assert_eq!(replay::base(kv, &record).unwrap(), None);
 }
+
+#[test]
+fn the_preview_of_a_shorter_window_has_the_wal_that_then_expires() {
+    use crate::retention::{
+        preview::{Changes, preview},
+        wal::expired_wal,
+    };
+    let settings = |days: u32| format!(r#"{DAILY},"keep":{{"last":100,"recovery":"{days}d"}}"#);
+    let mut database = Database::new(&settings(30));
+    for _ in 0..10 {
+        database.pass(24 * 60 * MINUTE);
+        database.back_up(false);
+        database.archive();
+    }
+    let now = Now {
+        date: database.world.time,
+        counted: database.world.kv.counted_time().unwrap(),
+    };
+    let document = format!(r#"{{"kind":"Policy","name":"p",{}}}"#, settings(1));
+    let changes = Changes {
+        policies: vec![holdfast_policy::Policy::from_json(&document).unwrap()],
+        ..Changes::default()
+    };
+    let affected = preview(&database.world.kv, changes, now).unwrap();
+    let deletions = &affected[&source()];
+
+    database.put_policy(&settings(1));
+    let kv = &database.world.kv;
+    let policies = Policies::read(kv).unwrap();
+    let expiry = expired_wal(kv, &database.record(), policies.get(&name("p")).unwrap(), now);
+    let files = expiry.unwrap().unwrap().files;
+    assert!(!files.is_empty() && deletions.snapshots.is_empty());
+    assert_eq!(deletions.journal_files, files.len() as u64);
+    assert_eq!(deletions.pages.len(), files.len());
+    assert_eq!(
+        deletions.before.recoverable_from,
+        deletions.before.oldest_snapshot
+    );
+    assert!(deletions.after.recoverable_from > deletions.before.recoverable_from);
+}

@@ -38,6 +38,16 @@ pub(crate) enum StoreCommand {
       --credentials /etc/holdfast/bucket.toml --wait
   holdfastctl store migrate --to directory")]
     Migrate(MigrateArgs),
+    /// Show how much of a store each source uses, and what deleting its data would free.
+    ///
+    /// Sizes are stored bytes, after deduplication and compression. Data that several sources use is counted for the one
+    /// that stored it first. This reads the tree of every snapshot, and takes about as long as `gc --dry-run`.
+    Usage {
+        /// Name of a secondary store [default: the primary store].
+        name: Option<Name>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Take ownership of a secondary store from another cluster or a cloned controller.
     Claim {
         /// Name of the store.

@@ -14,6 +14,7 @@ use crate::{
     cli::{DeleteKind, FileArgs, settings::ChangeArgs},
     cluster::{Cluster, Control, request_id, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
+    effects::retention::{self, RetentionPreview},
     output::{self, Format, List},
     rows::{PolicyRow, SourceRow},
 };
@@ -24,7 +25,7 @@ use holdfast_core::{
     message,
 };
 use holdfast_net::status::from_status;
-use holdfast_policy::Policy;
+use holdfast_policy::{Policy, STANDARD};
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -62,6 +63,15 @@ impl Subject {
     }
 }
 
+/// The results for each document, and what retention deletes after all of them.
+#[derive(Serialize)]
+struct ListWithRetention<'a, R> {
+    #[serde(flatten)]
+    list: List<'a, R>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retention: Option<RetentionPreview>,
+}
+
 pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
     let set = ChangeSet {
         change_kind: args.change_kind,
@@ -81,7 +91,8 @@ pub(super) async fn submit(cluster: &Cluster, set: &ChangeSet, args: ChangeArgs)
         let only_adds_copies = matches!(set.documents.first(), Some(Document::Store(_)));
         return apply_and_report(cluster, set, !only_adds_copies, format).await;
     }
-    report_changes(&changes, format)?;
+    let retention = retention::of_documents(cluster, &set.documents).await?;
+    report_changes(&changes, retention, format)?;
     message!("Dry run: nothing was changed, and the need for approval was not checked.");
     Ok(())
 }
@@ -92,6 +103,7 @@ async fn apply_and_report(
     may_change_retention: bool,
     format: Format,
 ) -> Result<()> {
+    let retention = retention::announce(retention::of_documents(cluster, &set.documents).await);
     let Outcome { applied, error } = set.apply(cluster, warn).await?;
     // Print the results even if a later document was refused, because the earlier ones took effect.
     let list = List {
@@ -102,6 +114,7 @@ async fn apply_and_report(
         Format::Name => result.subject.line(),
         _ => format!("{}: {}\n", result.title, result.outcome),
     };
+    let list = ListWithRetention { list, retention };
     output::report_as(&list, format, || applied.iter().map(line).collect())?;
     let may_delete_snapshots = applied.iter().zip(&set.documents).any(|(result, document)| {
         result.outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some() && policy.paused_from.is_none())
@@ -120,7 +133,7 @@ fn warn(change: &Change) {
     }
 }
 
-fn report_changes(changes: &[Change], format: Format) -> Result<()> {
+fn report_changes(changes: &[Change], retention: Option<RetentionPreview>, format: Format) -> Result<()> {
     changes.iter().for_each(warn);
     let list = List {
         kind: "DocumentDifferenceList",
@@ -131,7 +144,11 @@ fn report_changes(changes: &[Change], format: Format) -> Result<()> {
         _ if change.diff.is_empty() => format!("{}: {}\n", change.title, change.change),
         _ => change.diff.clone(),
     };
+    let list = ListWithRetention { list, retention };
     output::report_as(&list, format, || changes.iter().map(text).collect())?;
+    if let Some(retention) = &list.retention {
+        retention.announce();
+    }
     for change in changes {
         for note in &change.notes {
             message!("note: {}: {}", change.title, escape(note));
@@ -286,9 +303,10 @@ async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Curr
 pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
     let documents = document::load(files)?;
     let current = fetch_current(cluster, &documents).await?;
+    let retention = retention::of_documents(cluster, &documents).await?;
     let mut changes = ChangeSet::new(documents).compare(&current)?;
     changes.retain(|change| !change.diff.is_empty());
-    report_changes(&changes, format)?;
+    report_changes(&changes, retention, format)?;
     if changes.is_empty() {
         return Ok(());
     }
@@ -400,6 +418,10 @@ pub(crate) async fn delete(
         }
         DeleteKind::Policy => {
             let target: Name = name.parse().map_err(invalid)?;
+            if target.as_str() == STANDARD {
+                let built_in = [Document::Policy(Box::new(Policy::standard(target.clone())))];
+                retention::announce(retention::of_documents(cluster, &built_in).await);
+            }
             let request = v1::DeletePolicyRequest {
                 request_id: request_id(),
                 name: target.to_string(),

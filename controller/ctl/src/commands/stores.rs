@@ -6,6 +6,7 @@ pub(crate) mod loss;
 pub(crate) mod migrate;
 pub(crate) mod takeover;
 pub(crate) mod test;
+pub(crate) mod usage;
 pub(crate) mod verify;
 
 use super::apply::BucketCredentials;
@@ -38,6 +39,7 @@ pub(crate) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> 
         StoreCommand::Test(args) => test::run(&args).await,
         StoreCommand::Credentials(args) => add::replace_credentials(cluster, &args).await,
         StoreCommand::Migrate(args) => migrate::run(cluster, &args).await,
+        StoreCommand::Usage { name, output } => usage::run(cluster, name.as_ref(), output.output).await,
         StoreCommand::Claim { name, output } => claim(cluster, &name, output.output).await,
         StoreCommand::Prune {
             name,

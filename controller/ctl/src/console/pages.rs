@@ -19,6 +19,7 @@ mod reports;
 pub(super) mod restore;
 mod settings;
 mod source;
+mod storage;
 pub(super) mod undo;
 
 use axum::{
@@ -43,6 +44,7 @@ pub(super) fn routes(restores: Arc<restore::Runs>, undos: Arc<undo::Runs>) -> Ro
         .route("/report", get(reports::show))
         .route("/report/download", get(reports::download))
         .route("/cluster", get(infrastructure::show))
+        .route("/storage", get(storage::show))
         .route("/approvals", get(approvals::show))
         .route("/approvals/decide", post(approvals::decide))
         .route("/discovery", get(discovery::show).post(discovery::decide))

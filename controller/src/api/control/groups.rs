@@ -158,7 +158,7 @@ impl Control {
     }
 }
 
-fn spec_of(document: String) -> Result<GroupSpec> {
+pub(super) fn spec_of(document: String) -> Result<GroupSpec> {
     if document.len() > DOCUMENT_MAX {
         return Err(invalid(format!(
             "a group document must not exceed {DOCUMENT_MAX} bytes"

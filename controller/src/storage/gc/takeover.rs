@@ -392,24 +392,7 @@ impl GenuineRoot {
 
 /// The command that applies a source's settings.
 fn put_source(wanted: &Source, policy: Option<Name>) -> Command {
-    let policy = policy.map_or(PolicyChange::None, PolicyChange::Is);
-    match &wanted.spec {
-        Some(spec) => Command::PutSourceSpec {
-            source: wanted.source.clone(),
-            document: wanted.document.clone(),
-            spec: spec.clone(),
-            limits: wanted.limits,
-            policy,
-        },
-        None => Command::PutSource {
-            source: wanted.source.clone(),
-            document: wanted.document.clone(),
-            files: wanted.files.clone(),
-            postgres: wanted.postgres.clone(),
-            limits: wanted.limits,
-            policy,
-        },
-    }
+    Command::put_source(wanted, policy.map_or(PolicyChange::None, PolicyChange::Is))
 }
 
 /// Reconstructs a source from its roots alone.

@@ -1,5 +1,6 @@
 //! Tests of garbage collection: what is deleted, what is retained, and the state after a failure or crash at any step.
 
+mod accounting;
 mod concurrent;
 mod directory;
 mod duplicates;

@@ -12,3 +12,4 @@ mod roles;
 mod settings;
 mod shared;
 mod speed;
+mod storage;

@@ -3,7 +3,10 @@
 use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, Control, pages, request_id},
-    effects,
+    effects::{
+        self,
+        retention::{self, RetentionPreview},
+    },
     output::{self, Format, Row, columns},
 };
 use holdfast_client::row;
@@ -49,10 +52,14 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
         });
     }
     match format {
-        Format::Json | Format::Yaml => output::print(&output::value(&row, format)?),
+        Format::Json | Format::Yaml => {
+            row.retention = retention::announce(row.preview_retention(cluster).await);
+            output::print(&output::value(&row, format)?)
+        }
         Format::Name => output::print(&format!("{id}\n")),
         Format::Table | Format::Wide => {
             output::print(&row.text()?)?;
+            retention::announce(row.preview_retention(cluster).await);
             if row.can_approve {
                 message!("Next: holdfastctl approve {id} --yes (or --reject)");
             }
@@ -143,6 +150,9 @@ row! {
         approved_by: Option<String>,
         expires_at: Option<String>,
         can_approve: bool,
+        /// Set only when a single request is shown.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        retention: Option<RetentionPreview> = None,
         #[serde(skip)]
         expires_millis: u64 = expires_at,
     }
@@ -155,6 +165,11 @@ fn parse_details(details: &str) -> serde_json::Value {
 }
 
 impl ApprovalRow {
+    /// What retention deletes after the operation.
+    pub(crate) async fn preview_retention(&self, cluster: &Cluster) -> Result<Option<RetentionPreview>> {
+        retention::of_operation(cluster, &self.action, &self.object, &self.details).await
+    }
+
     fn operation(&self) -> String {
         escape(format!("{} {}", self.action, self.object).trim_end())
     }

@@ -73,6 +73,7 @@ const SHARED: &[(&str, &str, Audience)] = &[
     ("GET", "/run", Viewers),
     ("GET", "/settings", Viewers),
     ("GET", "/source", Viewers),
+    ("GET", "/storage", Viewers),
     ("GET", "/zone", Viewers),
     ("POST", "/reload", Viewers),
     ("POST", "/theme", Viewers),

@@ -4,11 +4,15 @@ use crate::{
     cluster::{Control, request_id},
     commands::access::approve,
     console::{
-        http::{failure::Reply, page::Page},
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
         view::paging::Paged,
     },
 };
 use axum::{Form, extract::Query};
+use futures::future::join_all;
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -29,7 +33,13 @@ pub(super) struct Decision {
 
 pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
     let (required, requests) = approve::list(page.cluster()).await?;
-    let requests = Paged::of(requests, selection.page, PAGE_SIZE).map(|request| {
+    let requests = Paged::of(requests, selection.page, PAGE_SIZE);
+    let mut previews = Vec::new();
+    for request in &requests.items {
+        previews.push(request.preview_retention(page.cluster()));
+    }
+    let previews: Value = join_all(previews).await.into_iter().map(section).collect();
+    let requests = requests.map(|request| {
         context! {
             details => format!("{:#}", request.details),
             request => Value::from(Serde(request)),
@@ -37,7 +47,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     });
     page.render(
         "approvals.html",
-        context! { required, requests => Value::from(Serde(requests)) },
+        context! { required, previews, requests => Value::from(Serde(requests)) },
     )
 }
 

@@ -28,6 +28,8 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "jobs.html",
     "source.html",
     "status.html",
+    "storage.html",
+    "retention.html",
     "error.html",
     "overview.html",
     "personal.html",

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status, client::Grpc};
 /// This and the following constants list, separated by spaces, the methods that a role or kind of access adds.
 const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
     Discover FindSuccessor PlanRestore ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
-    GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns GetPrimaryStore";
+    GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns GetPrimaryStore GetStoreUsage PreviewRetention";
 const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
 const AUDITOR: &str = "GetPeriodReport ListAudit ListReusableTokens ListUsers";
 const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore RunUndo VerifyStores \
@@ -20,7 +20,7 @@ const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot ReportLocalRes
 const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
 /// The `ControlService` methods that a user who is limited to some vaults may call. `tenants` checks each of them.
 pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies \
-    Discover FindSuccessor PlanRestore IgnoreDiscovered \
+    Discover FindSuccessor PlanRestore PreviewRetention IgnoreDiscovered \
     ListSchedule ListSnapshots ListSources ListVaults PlanRetention WatchJob CancelJob RunBackup RunCheck \
     RunClusterRestore RunRestore RunTestRestore RunUndo AcceptChange DeleteSnapshot DeleteSource GiveUpTail HoldSnapshot \
     AcceptLoss PutSource ResetJournal UndeleteSnapshot";

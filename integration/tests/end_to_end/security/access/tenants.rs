@@ -174,6 +174,7 @@ async fn refusals(connection: &Connection, target: &Target, own: SnapshotId) -> 
         control.list_snapshots(ListSnapshotsRequest { source: source() });
         control.list_snapshots(ListSnapshotsRequest { id: snapshot() });
         control.plan_retention(PlanRetentionRequest { source: source() });
+        control.preview_retention(PreviewRetentionRequest { assignments: vec![v1::PolicyAssignment { source: source(), policy: "none".into() }] });
         control.plan_restore(PlanRestoreRequest { source: format!("{}/files", agent()) });
         control.find_successor(FindSuccessorRequest { source: format!("{}/files", agent()) });
         control.discover(DiscoverRequest { agent: agent() });

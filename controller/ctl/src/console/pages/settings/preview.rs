@@ -10,11 +10,15 @@ use crate::{
         apply::{BucketCredentials, ChangeSet, KEEP_WITH_KIT, change_set::Change},
         stores::add::copy_plan,
     },
-    console::view::{
-        command::{CommandLine, program},
-        schedule,
+    console::{
+        http::failure::section,
+        view::{
+            command::{CommandLine, program},
+            schedule,
+        },
     },
     document::{self, Document},
+    effects::retention,
 };
 use holdfast_core::{
     Result,
@@ -68,6 +72,7 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
         }
     }
     let changes = set.preview(cluster).await?;
+    let deletions = section(retention::of_documents(cluster, &set.documents).await);
     // The object may have been created or edited while the preview was made.
     input.edited(cluster, kind).await?;
     if is_new && changes.first().is_some_and(|change| change.before.is_some()) {
@@ -89,6 +94,7 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
     };
     let view = context! {
         policy_words,
+        deletions,
         kind => Serde(kind),
         name => name.clone(),
         fields => input.public(),
