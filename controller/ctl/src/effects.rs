@@ -2,6 +2,7 @@
 //! review of approval requests share these descriptions. An *effect* is one such description, as a phrase for the user.
 
 pub(crate) mod approval;
+pub(crate) mod retention;
 
 use holdfast_core::Name;
 use holdfast_kind::document::{Narrowing, Setting};
@@ -218,9 +219,14 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
     let mut old_without_sites = old.cloned();
     if let Some(policy) = &mut old_without_sites {
         policy.sites.clear();
+        // This affects only later backups, so no preview of retention shows it.
+        if !policy.ignore_anomalies && new.is_some_and(|new| new.ignore_anomalies) {
+            effects.push("anomalies no longer protect earlier snapshots from retention".into());
+            policy.ignore_anomalies = true;
+        }
     }
     if !retains_as_much(new, old_without_sites.as_ref()) {
-        effects.push("retention may delete snapshots or WAL that are retained now".into());
+        effects.push(retention::GENERAL_EFFECT.into());
     }
     if old.is_some_and(|old| old.test_restore.is_some()) && new.is_none_or(|new| new.test_restore.is_none()) {
         effects.push("test restores are no longer scheduled".into());

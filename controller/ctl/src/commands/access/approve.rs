@@ -3,7 +3,10 @@
 use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, Control, pages, request_id},
-    effects,
+    effects::{
+        self,
+        retention::{self, RetentionPreview},
+    },
     output::{self, Format, Row, columns},
 };
 use holdfast_client::row;
@@ -54,10 +57,16 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
         });
     }
     match format {
-        Format::Json | Format::Yaml => output::print(&output::value(&row, format)?),
+        Format::Json | Format::Yaml => {
+            row.retention = retention::announce(row.preview_retention(cluster).await);
+            output::print(&output::value(&row, format)?)
+        }
         Format::Name => output::print(&format!("{id}\n")),
         Format::Table | Format::Wide => {
+            let preview = row.preview_retention(cluster).await;
+            row.effects = retention::shown_effects(&row.effects, matches!(preview, Ok(Some(_))));
             output::print(&row.text()?)?;
+            retention::announce(preview);
             if row.can_approve {
                 message!("Next: holdfastctl approve {id} --yes (or --reject)");
             }
@@ -157,13 +166,16 @@ row! {
         action: String,
         object: String,
         /// A description of the operation's effects.
-        effects: Vec<String> = effects::approval::describe(&action, &parse_details(&details)),
+        pub(crate) effects: Vec<String> = effects::approval::describe(&action, &parse_details(&details)),
         pub(crate) details: serde_json::Value = parse_details(&details),
         requested_by: String,
         requested_at: Option<String>,
         approved_by: Option<String>,
         expires_at: Option<String>,
         can_approve: bool,
+        /// Set only when a single request is shown.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        retention: Option<RetentionPreview> = None,
         #[serde(skip)]
         expires_millis: u64 = expires_at,
     }
@@ -176,6 +188,11 @@ fn parse_details(details: &str) -> serde_json::Value {
 }
 
 impl ApprovalRow {
+    /// What retention deletes after the operation.
+    pub(crate) async fn preview_retention(&self, cluster: &Cluster) -> Result<Option<RetentionPreview>> {
+        retention::of_operation(cluster, &self.action, &self.object, &self.details).await
+    }
+
     fn operation(&self) -> String {
         escape(format!("{} {}", self.action, self.object).trim_end())
     }

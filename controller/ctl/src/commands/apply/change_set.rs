@@ -9,6 +9,7 @@ use crate::{
     cluster::{Cluster, Control},
     commands::stores,
     document::Document,
+    effects::retention::{self, RetentionPreview},
 };
 use holdfast_core::{ErrorKind, Fault, Name, Result, fault::invalid};
 use holdfast_proto::v1;
@@ -46,6 +47,8 @@ pub(crate) struct Change {
     /// The controller's remarks, including what it did not test.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,
+    #[serde(skip)]
+    may_change_retention: bool,
 }
 
 /// The result of applying one document.
@@ -96,10 +99,31 @@ impl ChangeSet {
         Ok(changes)
     }
 
-    /// Applies the documents in order, until one is refused. `announce` is called before each one is sent, and again
-    /// with the warnings of a store's admission test.
-    pub(crate) async fn apply(&self, cluster: &Cluster, announce: fn(&Change)) -> Result<Outcome> {
-        let changes = self.compare(&self.validate(cluster).await?)?;
+    /// What retention deletes after `changes`. The controller is asked only if one of them can change retention.
+    pub(crate) async fn preview_retention(
+        &self,
+        cluster: &Cluster,
+        changes: &[Change],
+    ) -> Result<Option<RetentionPreview>> {
+        if !changes.iter().any(|change| change.may_change_retention) {
+            return Ok(None);
+        }
+        retention::of_documents(cluster, &self.documents).await
+    }
+
+    /// Returns one change per document, without the controller's checks.
+    pub(crate) async fn changes(&self, cluster: &Cluster) -> Result<Vec<Change>> {
+        self.compare(&self.validate(cluster).await?)
+    }
+
+    /// Applies the documents in order, until one is refused. `changes` is the result of [`Self::changes`]. `announce` is
+    /// called before each document is sent, and again with the warnings of a store's admission test.
+    pub(crate) async fn apply(
+        &self,
+        cluster: &Cluster,
+        changes: Vec<Change>,
+        announce: fn(&Change),
+    ) -> Result<Outcome> {
         let mut result = Outcome::default();
         for (document, mut change) in self.documents.iter().zip(changes) {
             announce(&change);
@@ -167,6 +191,7 @@ impl ChangeSet {
                 diff,
                 warnings: current.losses(document, &self.documents)?,
                 notes: Vec::new(),
+                may_change_retention: current.may_change_retention(document)?,
             })
         };
         self.documents.iter().map(compare).collect()

@@ -180,7 +180,7 @@ fn an_unedited_form_changes_nothing(cluster: &Cluster, console: &Console) {
 fn concurrent_edits_are_refused(cluster: &Cluster, console: &Console) {
     let form = console.get("/settings/policy?edit=rare");
     let preview = proceed(console, &form, &[("keep.daily", "1")])
-        .shows(&["reduces protection", "- daily: 3 + daily: 1"]);
+        .shows(&["Retention changes for 1 source", "- daily: 3 + daily: 1"]);
     let editor = console.post(
         "/settings/policy/yaml",
         &[("edit", "rare"), ("version", &form.field("version"))],

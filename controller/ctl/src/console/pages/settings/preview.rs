@@ -10,11 +10,15 @@ use crate::{
         apply::{BucketCredentials, ChangeSet, KEEP_WITH_KIT, change_set::Change},
         stores::add::copy_plan,
     },
-    console::view::{
-        command::{CommandLine, program},
-        schedule,
+    console::{
+        http::failure::section,
+        view::{
+            command::{CommandLine, program},
+            schedule,
+        },
     },
     document::{self, Document},
+    effects::retention,
 };
 use holdfast_core::{
     Result,
@@ -68,6 +72,9 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
         }
     }
     let changes = set.preview(cluster).await?;
+    let deletions = set.preview_retention(cluster, &changes).await;
+    let has_preview = matches!(deletions, Ok(Some(_)));
+    let deletions = section(deletions);
     // The object may have been created or edited while the preview was made.
     input.edited(cluster, kind).await?;
     if is_new && changes.first().is_some_and(|change| change.before.is_some()) {
@@ -89,10 +96,11 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
     };
     let view = context! {
         policy_words,
+        deletions,
         kind => Serde(kind),
         name => name.clone(),
         fields => input.public(),
-        changes => changes.iter().map(change_view).collect::<Value>(),
+        changes => changes.iter().map(|change| change_view(change, has_preview)).collect::<Value>(),
         is_unchanged => changes.iter().all(|change| change.change == "unchanged"),
         not_copied => Serde(not_copied),
         credentials_reminder => (!set.credentials.is_empty()).then_some(KEEP_WITH_KIT),
@@ -101,13 +109,13 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
     Ok(Preview { set, changes, view })
 }
 
-fn change_view(change: &Change) -> Value {
+fn change_view(change: &Change, has_preview: bool) -> Value {
     context! {
         title => change.title.clone(),
         change => change.change,
         // The first line is the title.
         lines => change.diff.lines().skip(1).map(str::to_owned).collect::<Value>(),
-        warnings => Serde(&change.warnings),
+        warnings => Serde(retention::shown_effects(&change.warnings, has_preview)),
         notes => Serde(&change.notes),
     }
 }
