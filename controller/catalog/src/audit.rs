@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 
 /// The action of reading backup content, in audit records and approval requests.
 pub const READ_ACTION: &str = "content.read";
-/// Ends the object of `cluster.init` if the log has the outcome of every backup and test from the start.
-pub const ALL_OUTCOMES: &str = " (records all outcomes)";
+/// The action that follows `cluster.init` if the log has the outcome of every backup and test from the start.
+pub const ALL_OUTCOMES: &str = "audit.enable-outcomes";
 /// The number of this catalog's own audit log. Imported logs are numbered from 1.
 pub const OWN_LOG: u32 = 0;
 
@@ -327,7 +327,8 @@ pub fn log_prefix(log: u32) -> Vec<u8> {
     }
 }
 
-pub(crate) fn record_key(log: u32, sequence: u64) -> Vec<u8> {
+/// The key of a record, which is also the position after which the older records are listed.
+pub fn record_key(log: u32, sequence: u64) -> Vec<u8> {
     [&log_prefix(log)[..], &(!sequence).to_be_bytes()[..]].concat()
 }
 

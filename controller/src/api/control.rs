@@ -422,6 +422,7 @@ control_service! {
     reset_journal: ResetJournalRequest -> ResetJournalResponse;
     give_up_tail: GiveUpTailRequest -> GiveUpTailResponse;
     list_audit: ListRequest -> ListAuditResponse;
+    search_audit: SearchAuditRequest -> ListAuditResponse;
     get_period_report: GetPeriodReportRequest -> GetPeriodReportResponse;
     create_user: CreateUserRequest -> CreateUserResponse;
     list_users: ListUsersRequest -> ListUsersResponse;

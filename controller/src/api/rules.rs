@@ -74,6 +74,7 @@ const CONTROL: &[Rule] = &[
     ("ListAudit", Auditors, AllVaults),
     ("ListReusableTokens", Auditors, AllVaults),
     ("ListUsers", Auditors, AllVaults),
+    ("SearchAudit", Auditors, AllVaults),
     ("CancelJob", Operators, OwnVaults),
     ("CheckRecovery", Operators, AllVaults),
     ("RunBackup", Operators, OwnVaults),

@@ -57,9 +57,8 @@ impl Coverage {
             log.start = Some(end);
         }
         match record.action.as_str() {
-            "cluster.init" if record.object.ends_with(ALL_OUTCOMES) => log.has_outcomes = true,
-            // In an upgraded cluster, this is the first evidence of a version that records all outcomes.
-            "backup.finish" if !log.has_outcomes => {
+            // In an upgraded cluster, a backup is the first evidence of a version that records all outcomes.
+            ALL_OUTCOMES | "backup.finish" if !log.has_outcomes => {
                 log.close(record.at, None);
                 log.has_outcomes = true;
             }

@@ -14,7 +14,7 @@ const NOW: UnixMillis = 1000;
 type Line<'a> = (UnixMillis, &'a str, &'a str, &'a str);
 
 fn init(at: UnixMillis) -> Line<'static> {
-    (at, "cluster.init", ALL_OUTCOMES, OK)
+    (at, ALL_OUTCOMES, "", OK)
 }
 
 fn backup(at: UnixMillis) -> Line<'static> {

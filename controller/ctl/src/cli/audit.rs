@@ -12,6 +12,9 @@ pub(crate) struct AuditArgs {
     /// Number of the log, as listed by `audit logs`. Log 0 is the current one.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     pub(crate) log: u32,
+    /// Include the successful backups, tests and copies that no person requested. Only tables omit them.
+    #[arg(long)]
+    pub(crate) all: bool,
     #[command(flatten)]
     pub(crate) period: PeriodArgs,
     #[command(flatten)]

@@ -27,11 +27,7 @@ impl Period {
     }
 
     pub(crate) fn contains(self, time: UnixMillis) -> bool {
-        !self.starts_after(time) && self.until.is_none_or(|until| time < until)
-    }
-
-    pub(crate) fn starts_after(self, time: UnixMillis) -> bool {
-        self.since.is_some_and(|since| time < since)
+        self.since.is_none_or(|since| since <= time) && self.until.is_none_or(|until| time < until)
     }
 }
 

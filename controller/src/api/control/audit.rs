@@ -1,5 +1,7 @@
 //! The calls behind `holdfastctl audit`.
 
+mod search;
+
 use super::{
     Control,
     lists::{after_of, fit_page, limit_of, next_of},
@@ -29,12 +31,7 @@ impl Control {
     ) -> Result<v1::ListAuditResponse> {
         let view = self.catalog.read().await?;
         let (token, logs) = (after_of(&request.after)?, view.audit_logs()?);
-        let has_token = |log: &&AuditLog| {
-            token
-                .as_ref()
-                .is_some_and(|key| key.starts_with(&log_prefix(log.number)))
-        };
-        let Some(log) = logs.iter().find(has_token).or(logs.first()) else {
+        let Some(log) = log_of(&logs, token.as_deref()) else {
             return Ok(v1::ListAuditResponse::default());
         };
         let prefix = log_prefix(log.number);
@@ -47,17 +44,36 @@ impl Control {
                 ..Default::default()
             };
             if let (None, Some(newest)) = (after, page.items.first()) {
-                response.earlier_logs = logs
-                    .iter()
-                    .filter(|log| log.number != OWN_LOG)
-                    .map(to_wire)
-                    .collect();
+                response.earlier_logs = earlier_logs(&logs);
                 // A listing does not depend on the signature. A client that needs one reports its absence.
                 let signature = signer(&self.certificates.current()).sign_head(log.cluster, Head::at(newest));
                 response.signature = signature.unwrap_or_default();
             }
             Ok(response)
         })
+    }
+
+    pub(super) async fn search_audit(
+        &self,
+        _: Actor,
+        request: v1::SearchAuditRequest,
+    ) -> Result<v1::ListAuditResponse> {
+        let view = self.catalog.read().await?;
+        blocking(move || {
+            let (token, logs) = (after_of(&request.after)?, view.audit_logs()?);
+            let Some(log) = log_of(&logs, token.as_deref()) else {
+                return Ok(v1::ListAuditResponse::default());
+            };
+            let after = token.filter(|key| *key != log_prefix(log.number));
+            let mut response = fit_page(limit_of(request.limit), |limit| {
+                search::page(&view, log.number, after.clone(), limit, &request)
+            })?;
+            if after.is_none() {
+                response.earlier_logs = earlier_logs(&logs);
+            }
+            Ok(response)
+        })
+        .await
     }
 
     pub(super) async fn get_period_report(
@@ -87,6 +103,17 @@ impl Control {
             gaps: report.gaps,
         })
     }
+}
+
+/// The log to which a page token belongs; by default the catalog's own.
+fn log_of<'a>(logs: &'a [AuditLog], token: Option<&[u8]>) -> Option<&'a AuditLog> {
+    let has_token = |log: &&AuditLog| token.is_some_and(|key| key.starts_with(&log_prefix(log.number)));
+    logs.iter().find(has_token).or(logs.first())
+}
+
+fn earlier_logs(logs: &[AuditLog]) -> Vec<v1::EarlierAuditLog> {
+    let imported = logs.iter().filter(|log| log.number != OWN_LOG);
+    imported.map(to_wire).collect()
 }
 
 fn to_wire(log: &AuditLog) -> v1::EarlierAuditLog {

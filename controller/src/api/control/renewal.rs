@@ -6,6 +6,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
         access::AccessQueries as _,
+        audit::{OWN_LOG, record_key},
         model::{Admin, AdminKey},
     },
     error::Result,
@@ -19,10 +20,13 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Returns the administrators that `init` and `admin renew` created, by name. The administrator from `init` may have no
 /// catalog record, and is then inferred from the audit log and from the creators of users.
 pub(super) fn known_admins(view: &CatalogView) -> Result<BTreeMap<Name, Admin>> {
-    let trail = view.audit(None, limits::LIST_PAGE)?;
-    let from_audit_log = trail
-        .items
+    let newest = view.audit(None, limits::LIST_PAGE)?.items;
+    // Scheduled work soon fills the newest page. The administrator from `init` is among the first to act.
+    let after = record_key(OWN_LOG, limits::LIST_PAGE as u64 + 1);
+    let oldest = view.audit(Some(after.as_slice()), limits::LIST_PAGE)?.items;
+    let from_audit_log = newest
         .iter()
+        .chain(&oldest)
         .filter_map(|record| record.actor.strip_prefix("admin/")?.parse::<Name>().ok());
     let creators = view
         .users()?

@@ -89,6 +89,7 @@ async fn unrefused_operator_calls(connection: Connection, codes: &[Code]) -> Vec
         list_snapshots: ListSnapshotsRequest,
         list_jobs: ListRequest,
         list_audit: ListRequest,
+        search_audit: SearchAuditRequest,
         get_period_report: GetPeriodReportRequest,
         list_members: ListRequest,
         request_member_ca: RequestMemberCaRequest,

@@ -43,9 +43,6 @@ pub(crate) fn record<R: Read>(
     {
         object.extend(given_options(&spec.options));
     }
-    if matches!(proposal.command, Command::Init { .. }) && proposal.audits_outcomes {
-        object.push_str(ALL_OUTCOMES);
-    }
     let outcome = match reply {
         // Omit the text in a replicated cluster: members may run versions that word a refusal differently, and must
         // still store identical records.
@@ -58,7 +55,18 @@ pub(crate) fn record<R: Read>(
             _ => OK.to_owned(),
         },
     };
-    append(txn, now, proposal.requester(), action, object, outcome)
+    append(txn, now, proposal.requester(), action, object, outcome)?;
+    if matches!(proposal.command, Command::Init { .. }) && proposal.audits_outcomes {
+        append(
+            txn,
+            now,
+            proposal.requester(),
+            ALL_OUTCOMES,
+            String::new(),
+            OK.to_owned(),
+        )?;
+    }
+    Ok(())
 }
 
 /// Appends the outcome of a backup, a test or a restore, and of any other job that a person requested.

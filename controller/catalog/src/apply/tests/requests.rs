@@ -77,13 +77,7 @@ fn a_backup_that_no_person_requested_is_audited() {
     let records = world.kv.audit(None, 100).unwrap().items;
     assert_eq!(records[0].action, "backup.finish");
     assert!(records[0].object.starts_with(&format!("{} ", source())));
-    assert!(
-        records
-            .last()
-            .unwrap()
-            .object
-            .ends_with(crate::audit::ALL_OUTCOMES)
-    );
+    assert_eq!(records[records.len() - 2].action, crate::audit::ALL_OUTCOMES);
 }
 
 #[test]

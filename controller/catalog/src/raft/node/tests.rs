@@ -90,8 +90,8 @@ async fn state_and_request_ids_survive_a_restart() {
     assert_eq!(other.kind(), ErrorKind::Conflict);
     assert_eq!(
         node.catalog().view().audit(None, 10).unwrap().items.len(),
-        2,
-        "one audit record each for the founding and the vault"
+        3,
+        "two audit records for the founding, and one for the vault"
     );
     node.shutdown().await;
 }

@@ -46,7 +46,14 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<
     match args.command {
         None => {
             let period = Period::parse(&args.period)?;
-            list(&connect(config_dir).await?, args.log, period, args.output.output).await
+            list(
+                &connect(config_dir).await?,
+                args.log,
+                period,
+                args.all,
+                args.output.output,
+            )
+            .await
         }
         Some(AuditCommand::Report { period, format, out }) => {
             let period = Period::parse(&period)?;
@@ -129,29 +136,22 @@ impl RestoreRecord {
     }
 }
 
-async fn list(cluster: &Cluster, log: u32, period: Period, format: Format) -> Result<()> {
+async fn list(cluster: &Cluster, log: u32, period: Period, all: bool, format: Format) -> Result<()> {
     let (_, first_page) = live::locate(cluster, log).await?;
-    let request = |after: String| v1::ListRequest {
+    let request = |after: String| v1::SearchAuditRequest {
         after: if after.is_empty() {
             first_page.clone()
         } else {
             after
         },
         limit: 0,
+        since: period.since,
+        until: period.until,
+        omit_routine: !all && matches!(format, Format::Table | Format::Wide),
     };
-    let select = |mut page: v1::ListAuditResponse| {
-        // The newest records come first, so the remaining pages are older still.
-        if page
-            .records
-            .last()
-            .is_some_and(|oldest| period.starts_after(oldest.at))
-        {
-            page.next.clear();
-        }
-        page.records.retain(|record| period.contains(record.at));
-        (page.records, page.next)
-    };
-    let records = cluster.list(Control::list_audit, request, select).await?;
+    let records = cluster
+        .list(Control::search_audit, request, |page| (page.records, page.next))
+        .await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
     output::print(&output::rows(&rows, format)?)?;
     note_other_logs(log, live::logs(cluster).await?.len());

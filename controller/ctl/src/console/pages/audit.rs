@@ -17,14 +17,18 @@ const PAGE_SIZE: u32 = 50;
 pub(super) struct Position {
     /// The controller's page token.
     after: String,
+    /// Whether routine records are included.
+    all: bool,
 }
 
-pub(super) async fn show(page: Page, Query(Position { after }): Query<Position>) -> Reply {
-    let request = v1::ListRequest {
+pub(super) async fn show(page: Page, Query(Position { after, all }): Query<Position>) -> Reply {
+    let request = v1::SearchAuditRequest {
         after,
         limit: PAGE_SIZE,
+        omit_routine: !all,
+        ..Default::default()
     };
-    let answer = page.cluster().call(Control::list_audit, &request).await?;
+    let answer = page.cluster().call(Control::search_audit, &request).await?;
     let records: Vec<AuditRow> = answer.records.into_iter().map(AuditRow::from).collect();
     let earlier_logs = answer
         .earlier_logs
@@ -35,6 +39,7 @@ pub(super) async fn show(page: Page, Query(Position { after }): Query<Position>)
         records => Value::from(Serde(records)),
         is_first => request.after.is_empty(),
         next => answer.next,
+        shows_all => all,
     };
     page.render("audit.html", values)
 }

@@ -13,7 +13,7 @@ const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJou
     Discover FindSuccessor PlanRestore ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
     GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns GetPrimaryStore";
 const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
-const AUDITOR: &str = "GetPeriodReport ListAudit ListReusableTokens ListUsers";
+const AUDITOR: &str = "GetPeriodReport ListAudit ListReusableTokens ListUsers SearchAudit";
 const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore RunUndo VerifyStores \
     StartDrill StartRecoveryRun ControlRecoveryRun";
 const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot ReportLocalRestore";

@@ -37,6 +37,14 @@ fn a_report_lists_backups_and_copies_and_states_what_it_does_not_cover() {
         .ctl(["plan", "verify-report", "report.html"])
         .expect_code(FINDINGS);
 
+    assert!(!cluster.ctl(["audit"]).ok().text().contains("backup.copy"));
+    assert!(
+        cluster
+            .ctl(["audit", "--all"])
+            .ok()
+            .text()
+            .contains("backup.copy")
+    );
     for command in [&["audit"][..], &["get", "jobs"]] {
         let rows = |option| {
             cluster
