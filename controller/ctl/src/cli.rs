@@ -585,8 +585,7 @@ fn joinable(text: &str) -> Result<Role, String> {
     }
 }
 
-/// Parses a duration such as `90s`, `15m`, `2h` or `1d`. It must be between one second and the maximum lifetime of a
-/// reusable token.
+/// Parses a duration such as `90s` or `1d`, between one second and the maximum lifetime of a reusable token.
 fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("{text:?} is not a valid duration; use a value such as 15m, 2h or 1d");
     let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(invalid)?);
