@@ -34,6 +34,7 @@ pub use policies::{is_extra_backup, of_job as policy_of_job};
 pub use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
 use crate::{
+    audit::AuditChange,
     command::{Actor, Command, Proposal, Reply},
     error::{Error, Refusal, Result},
     kv::{Read, Txn},
@@ -160,7 +161,12 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
 
 /// Executes a command on `state` and discards its changes. Two-person approval is not checked.
 pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Reply> {
-    let now = state.catalog_time()?;
+    simulate(&mut Txn::new(state), actor, command)
+}
+
+/// Like [`preview`], but leaves the changes in `txn`, which must not be written.
+pub fn simulate<R: Read>(txn: &mut Txn<'_, R>, actor: Actor, command: Command) -> Result<Reply> {
+    let now = txn.catalog_time()?;
     let proposal = Proposal {
         request: None,
         time: now,
@@ -173,7 +179,7 @@ pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Rep
         replication: crate::model::Replication::default(),
     };
     let mut context = Context {
-        txn: &mut Txn::new(state),
+        txn,
         index: 0,
         now,
         proposal: &proposal,
@@ -379,7 +385,11 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             work,
             source,
             agent,
-        } => jobs::create(cx, *job, work, source, agent),
+            label,
+        } => {
+            let created = jobs::create(cx, *job, work, source, agent)?;
+            jobs::label(cx, created, label.clone())
+        }
         Command::MoveJob { job, attempt, agent } => jobs::move_to(cx, *job, *attempt, agent),
         Command::FixDeadline { source, deadline } => shortfalls::record_deadline(cx, source, *deadline),
         Command::OfferJob { job, attempt } => jobs::offer(cx, *job, *attempt),
@@ -512,9 +522,9 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     }
 }
 
-/// Whether the entry is recorded in the audit trail. That includes operators' actions and attempts, joining hosts, and
-/// deletions by policies. Attempts with invalid tokens are not recorded, because unauthenticated callers could flood
-/// the trail.
+/// Whether the entry is recorded in the audit trail. That includes operators' actions and attempts, joining hosts,
+/// copies, and deletions by policies. Attempts with invalid tokens are not recorded, because unauthenticated callers
+/// could flood the trail.
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_) | Actor::User { .. }, _) | (_, Command::Init { .. } | Command::PauseRetention) => {
@@ -538,6 +548,7 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
         (
             _,
             Command::Group(GroupChange::Expire { .. })
+            | Command::Audit(AuditChange::Copied { .. })
             | Command::UseToken { .. }
             | Command::ReusableToken(_)
             | Command::DeleteByPolicy { .. }

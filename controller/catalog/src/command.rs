@@ -10,6 +10,7 @@
 
 mod merge;
 mod reply;
+mod retry;
 
 use crate::{
     access::AccessChange,
@@ -341,6 +342,8 @@ pub enum Command {
         work: JobWork,
         source: SourceRef,
         agent: Name,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        label: Option<Name>,
     },
     /// Moves a backup that is not running to another of its source's agents.
     MoveJob { job: JobId, attempt: u32, agent: Name },
@@ -559,42 +562,24 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the command without the values that the serving node generates for each attempt, so that retries compare
-    /// equal.
-    #[must_use]
-    pub fn client_part(&self) -> Self {
-        match self.clone() {
-            Self::CreateJob {
-                work, source, agent, ..
-            } => Self::CreateJob {
-                job: JobId([0; 16]),
-                // The node selects a connected agent for a backup, and may select a different one on a retry.
-                agent: match work {
-                    JobWork::Backup => source.agent.clone(),
-                    _ => agent,
-                },
-                work,
-                source,
+    /// The command that applies the settings in a source's record.
+    pub fn put_source(source: &Source, policy: PolicyChange) -> Self {
+        match &source.spec {
+            Some(spec) => Self::PutSourceSpec {
+                source: source.source.clone(),
+                document: source.document.clone(),
+                spec: spec.clone(),
+                limits: source.limits,
+                policy,
             },
-            // The node obtains the marks of the lost spools by asking the agent, so they may differ on a retry.
-            Self::GiveUpTails { source, agent, .. } => Self::GiveUpTails {
-                source,
-                agent,
-                marks: Vec::new(),
+            None => Self::PutSource {
+                source: source.source.clone(),
+                document: source.document.clone(),
+                files: source.files.clone(),
+                postgres: source.postgres.clone(),
+                limits: source.limits,
+                policy,
             },
-            // The node computes the default date from its current time.
-            Self::DeleteAgent {
-                agent,
-                is_chosen: false,
-                ..
-            } => Self::DeleteAgent {
-                agent,
-                keep_until: 0,
-                is_chosen: false,
-            },
-            Self::Recovery(change) => Self::Recovery(change.client_part()),
-            Self::Access(change) => Self::Access(change.client_part()),
-            other => other,
         }
     }
 }

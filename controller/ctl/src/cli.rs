@@ -30,7 +30,7 @@ mod topics;
 mod undo;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
-pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs};
+pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs, PeriodArgs};
 pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
 pub(crate) use console::{ConsoleArgs, PublicUrl, SharedArgs};
 pub(crate) use disaster::{DoctorArgs, ExportArgs, ReplaceArgs, TakeoverArgs};
@@ -480,6 +480,9 @@ pub(crate) struct DiffArgs {
     /// Also show the changed lines of text files. Values that look like secrets are hidden.
     #[arg(long, conflicts_with = "file")]
     pub(crate) text: bool,
+    /// Show only the 50 files and directories whose size changed most, largest first.
+    #[arg(long, conflicts_with_all = ["file", "text"])]
+    pub(crate) sizes: bool,
     /// With --text: hide nothing.
     #[arg(long, requires = "text")]
     pub(crate) show_secrets: bool,
@@ -541,6 +544,8 @@ pub(crate) struct GetArgs {
     /// Include deleted snapshots and expired group runs.
     #[arg(long)]
     pub(crate) include_deleted: bool,
+    #[command(flatten)]
+    pub(crate) period: PeriodArgs,
 }
 
 #[derive(Debug, Args)]
@@ -580,8 +585,7 @@ fn joinable(text: &str) -> Result<Role, String> {
     }
 }
 
-/// Parses a duration such as `90s`, `15m`, `2h` or `1d`. It must be between one second and the maximum lifetime of a
-/// reusable token.
+/// Parses a duration such as `90s` or `1d`, between one second and the maximum lifetime of a reusable token.
 fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("{text:?} is not a valid duration; use a value such as 15m, 2h or 1d");
     let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(invalid)?);

@@ -69,6 +69,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             before: Some(before),
             after: Some(after),
             text,
+            sizes,
             show_secrets,
             output,
             ..
@@ -77,7 +78,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let (cluster, before) = connect_and_resolve(config_dir, &before).await?;
             let after = after.resolve(&cluster).await?;
             let text = text.then_some(compare::TextOptions { show_secrets });
-            compare::run(&cluster, &before, &after, text, output.output).await
+            compare::run(&cluster, &before, &after, text, sizes, output.output).await
         }
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::User(command) => user::run(&connect(config_dir).await?, command).await,
@@ -120,12 +121,13 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Backup(BackupCommand::Run {
             source,
             agent,
+            label,
             wait,
             output,
             group: None,
         }) => {
             let source = source.ok_or_else(|| fault::invalid("a source or --group is required"))?;
-            let request = backup::BackupTarget { source, agent };
+            let request = backup::BackupTarget { source, agent, label };
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
         Command::Backup(BackupCommand::Pause(args)) => {

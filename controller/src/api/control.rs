@@ -28,6 +28,7 @@ mod stores;
 mod succession;
 mod takeover;
 mod undo;
+mod usage;
 mod users;
 mod vaults;
 
@@ -410,6 +411,7 @@ control_service! {
     claim_store: ClaimStoreRequest -> ClaimStoreResponse;
     migrate_store: MigrateStoreRequest -> MigrateStoreResponse;
     get_primary_store: GetPrimaryStoreRequest -> GetPrimaryStoreResponse;
+    get_store_usage: GetStoreUsageRequest -> GetStoreUsageResponse;
     protect_snapshot: ProtectSnapshotRequest -> ProtectSnapshotResponse;
     put_address: PutAddressRequest -> PutAddressResponse;
     delete_agent: DeleteAgentRequest -> DeleteAgentResponse;
@@ -422,6 +424,8 @@ control_service! {
     reset_journal: ResetJournalRequest -> ResetJournalResponse;
     give_up_tail: GiveUpTailRequest -> GiveUpTailResponse;
     list_audit: ListRequest -> ListAuditResponse;
+    search_audit: SearchAuditRequest -> ListAuditResponse;
+    get_period_report: GetPeriodReportRequest -> GetPeriodReportResponse;
     create_user: CreateUserRequest -> CreateUserResponse;
     list_users: ListUsersRequest -> ListUsersResponse;
     revoke_user: RevokeUserRequest -> RevokeUserResponse;
@@ -459,6 +463,7 @@ control_service! {
     list_group_runs: ListGroupRunsRequest -> ListGroupRunsResponse;
     list_schedule: ListScheduleRequest -> ListScheduleResponse;
     plan_retention: PlanRetentionRequest -> PlanRetentionResponse;
+    preview_retention: PreviewRetentionRequest -> PreviewRetentionResponse;
     accept_change: AcceptChangeRequest -> AcceptChangeResponse;
     accept_loss: AcceptLossRequest -> AcceptLossResponse;
     resume_retention: ResumeRetentionRequest -> ResumeRetentionResponse;

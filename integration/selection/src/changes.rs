@@ -20,7 +20,7 @@ common/recovery/ controller/src/recovery controller/ctl/src/commands/plan: recov
 common/repo/: files stores streams released_data
 common/sources/bucket/: sources/bucket sources/contract/bucket sources/verdicts/bucket
 common/sources/command/: sources/commands sources/contract/command sources/verdicts/command
-common/sources/dump/: postgres/continuous postgres/dump sources/contract/postgres_dump sources/verdicts/postgres_dump sources/protect/remote
+common/sources/dump/: postgres/continuous postgres/dump postgres/masked sources/contract/postgres_dump sources/verdicts/postgres_dump sources/protect/remote
 common/sources/git/: sources/git sources/contract/git sources/verdicts/git
 common/sources/kubernetes/: sources/kubernetes
 common/sources/logs/: sources/logs

@@ -50,13 +50,13 @@ pub struct DumpArgs {
     #[arg(long, conflicts_with_all = ["to", "table"], help_heading = "PostgreSQL")]
     pub globals: bool,
     /// With --into: deliver only a copy of the database that is masked by the rules in this file. `--into file:PATH` writes an archive for pg_restore or, with --table, a CSV file.
-    #[arg(long, value_name = "RULES", requires = "into", conflicts_with_all = ["to", "condition", "triggers", "rename", "into_database", "globals", "republish"], help_heading = "PostgreSQL")]
+    #[arg(long, value_name = "RULES", requires = "into", conflicts_with_all = ["to", "paths", "in_place", "start", "condition", "triggers", "rename", "into_database", "globals", "republish"], help_heading = "PostgreSQL")]
     pub mask: Option<PathBuf>,
     /// With --mask: a file with the secret key of the pseudonyms [default: a random key].
     #[arg(long, value_name = "FILE", requires = "mask", conflicts_with_all = ["to", "propose_rules"], help_heading = "PostgreSQL")]
     pub mask_key: Option<PathBuf>,
     /// With --into file:PATH: write proposed rules for --mask, based on the database's schema.
-    #[arg(long, requires = "into", conflicts_with_all = ["to", "mask", "table"], help_heading = "PostgreSQL")]
+    #[arg(long, requires = "into", conflicts_with_all = ["to", "paths", "in_place", "start", "mask", "table"], help_heading = "PostgreSQL")]
     pub propose_rules: bool,
     /// With --into: do not restore ownership and privileges.
     #[arg(long, conflicts_with = "to", help_heading = "PostgreSQL")]

@@ -93,9 +93,18 @@ pub(super) fn create<R: Read>(
         session: None,
         requested_by: cx.proposal.requester(),
         trace: cx.proposal.trace.chars().take(128).collect(),
+        label: None,
     };
     cx.txn.put(keys::job_active(agent, id), &id)?;
     save(cx, job)
+}
+
+/// Labels the job that [`create`] has returned. That may be a scheduled backup which the request has taken over.
+pub(super) fn label<R: Read>(cx: &mut Context<'_, '_, R>, created: Reply, name: Option<Name>) -> Outcome {
+    match created {
+        Reply::Job(job) if name.is_some() => save(cx, Job { label: name, ..*job }),
+        reply => Ok(reply),
+    }
 }
 
 /// Validates the parameters of a new job. Backups are validated by `create` instead.

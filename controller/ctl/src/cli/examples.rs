@@ -56,6 +56,7 @@ examples! {
     ]
     DIFF: [
         "holdfastctl diff web1/uploads@2027-03-01T00:00:00Z web1/uploads@latest",
+        "holdfastctl diff web1/uploads@2027-03-01T00:00:00Z web1/uploads@latest --sizes",
         "holdfastctl diff -f uploads.yaml",
     ]
     DELETE: [
@@ -73,6 +74,7 @@ examples! {
     ]
     BACKUP_RUN: [
         "holdfastctl backup run web1/uploads --wait",
+        "holdfastctl backup run web1/uploads --label before-deploy --wait",
         "# Back up a PostgreSQL source from its standby",
         "holdfastctl backup run db1/main --agent db2 --wait",
         "# Back up all members of a group as one recovery point",
@@ -165,6 +167,10 @@ examples! {
     ]
     AUDIT: ["holdfastctl audit -o json"]
     AUDIT_EXPORT: ["holdfastctl audit export --out audit-june.jsonl"]
+    AUDIT_REPORT: [
+        "holdfastctl audit report --since '30 days ago'",
+        "holdfastctl audit report --since 2027-06-01T00:00Z --out summer.html",
+    ]
     AUDIT_VERIFY: [
         "holdfastctl audit verify audit-june.jsonl",
         "# Check that the cluster still has the exported records",

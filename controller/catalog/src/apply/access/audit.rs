@@ -3,7 +3,7 @@
 use super::setting::{Setting, given_options};
 use crate::{
     apply::is_audited,
-    audit::AuditChange,
+    audit::{ALL_OUTCOMES, AuditChange},
     command::{Command, Proposal, Reply},
     error::Result,
     keys,
@@ -55,20 +55,31 @@ pub(crate) fn record<R: Read>(
             _ => OK.to_owned(),
         },
     };
-    append(txn, now, proposal.requester(), action, object, outcome)
+    append(txn, now, proposal.requester(), action, object, outcome)?;
+    if matches!(proposal.command, Command::Init { .. }) && proposal.audits_outcomes {
+        append(
+            txn,
+            now,
+            proposal.requester(),
+            ALL_OUTCOMES,
+            String::new(),
+            OK.to_owned(),
+        )?;
+    }
+    Ok(())
 }
 
-/// Appends the outcome of a job that a person requested, or that restored data for a recovery plan.
+/// Appends the outcome of a backup, a test or a restore, and of any other job that a person requested.
 pub(in crate::apply) fn record_outcome<R: Read>(
     txn: &mut Txn<'_, R>,
     now: UnixMillis,
     job: &Job,
 ) -> Result<()> {
-    let is_recorded = match job.purpose() {
-        Purpose::Requested => true,
-        Purpose::Plan(_) => job.work.kind() == "restore",
-        _ => false,
-    };
+    let is_recorded = job.purpose() == Purpose::Requested
+        || matches!(
+            job.work.kind(),
+            "backup" | "restore" | "test-restore" | "drill-restore"
+        );
     let Some(outcome) = job.outcome.as_ref().filter(|_| is_recorded) else {
         return Ok(());
     };
@@ -242,6 +253,7 @@ fn describe(command: &Command) -> (&'static str, String) {
             source,
             agent,
             work,
+            ..
         } => match work {
             JobWork::Backup => ("backup.run", format!("{source} ({job})")),
             JobWork::Action(spec) => ("action.run", format!("{} on {agent} ({job})", spec.action)),

@@ -3,7 +3,10 @@
 use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, Control, pages, request_id},
-    effects,
+    effects::{
+        self,
+        retention::{self, RetentionPreview},
+    },
     output::{self, Format, Row, columns},
 };
 use holdfast_client::row;
@@ -21,6 +24,11 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
     }
     let (required, items) = list(cluster).await?;
     let Some(id) = args.id else {
+        if matches!(format, Format::Table | Format::Wide) {
+            for rejection in rejections(cluster).await? {
+                message!("{rejection}");
+            }
+        }
         return print_list(required, read_rule(cluster).await? == Some(true), &items, format);
     };
     let mut row = items.into_iter().find(|row| row.id == id).ok_or_else(|| {
@@ -49,10 +57,16 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
         });
     }
     match format {
-        Format::Json | Format::Yaml => output::print(&output::value(&row, format)?),
+        Format::Json | Format::Yaml => {
+            row.retention = retention::announce(row.preview_retention(cluster).await);
+            output::print(&output::value(&row, format)?)
+        }
         Format::Name => output::print(&format!("{id}\n")),
         Format::Table | Format::Wide => {
+            let preview = row.preview_retention(cluster).await;
+            row.effects = retention::shown_effects(&row.effects, matches!(preview, Ok(Some(_))));
             output::print(&row.text()?)?;
+            retention::announce(preview);
             if row.can_approve {
                 message!("Next: holdfastctl approve {id} --yes (or --reject)");
             }
@@ -81,6 +95,22 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> 
         required.into_inner(),
         approvals.into_iter().map(ApprovalRow::from).collect(),
     ))
+}
+
+/// Returns a sentence for each of the caller's requests that was rejected recently.
+pub(crate) async fn rejections(cluster: &Cluster) -> Result<Vec<String>> {
+    let request = v1::ListApprovalsRequest::default();
+    let response = cluster.call(Control::list_approvals, &request).await?;
+    let sentences = response.rejections.iter().map(|rejection| {
+        let operation = format!("{} {}", rejection.action, rejection.object);
+        escape(&format!(
+            "Your request {} was rejected by {}: {}",
+            rejection.id,
+            rejection.rejected_by,
+            operation.trim_end()
+        ))
+    });
+    Ok(sentences.collect())
 }
 
 /// Whether reading backup content needs approval; `None` if the controller does not support that rule.
@@ -136,13 +166,16 @@ row! {
         action: String,
         object: String,
         /// A description of the operation's effects.
-        effects: Vec<String> = effects::approval::describe(&action, &parse_details(&details)),
+        pub(crate) effects: Vec<String> = effects::approval::describe(&action, &parse_details(&details)),
         pub(crate) details: serde_json::Value = parse_details(&details),
         requested_by: String,
         requested_at: Option<String>,
         approved_by: Option<String>,
         expires_at: Option<String>,
         can_approve: bool,
+        /// Set only when a single request is shown.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        retention: Option<RetentionPreview> = None,
         #[serde(skip)]
         expires_millis: u64 = expires_at,
     }
@@ -155,6 +188,11 @@ fn parse_details(details: &str) -> serde_json::Value {
 }
 
 impl ApprovalRow {
+    /// What retention deletes after the operation.
+    pub(crate) async fn preview_retention(&self, cluster: &Cluster) -> Result<Option<RetentionPreview>> {
+        retention::of_operation(cluster, &self.action, &self.object, &self.details).await
+    }
+
     fn operation(&self) -> String {
         escape(format!("{} {}", self.action, self.object).trim_end())
     }

@@ -5,6 +5,7 @@
 
 mod file;
 mod live;
+mod report;
 mod source;
 mod stored;
 mod summary;
@@ -14,7 +15,7 @@ pub(crate) use stored::StoredAudit;
 use crate::{
     cli::{AuditArgs, AuditCommand, RestoreArgs},
     cluster::{Cluster, Control},
-    commands::connect,
+    commands::{connect, period::Period},
     output::{self, Format, count_of},
     rows::AuditRow,
 };
@@ -43,7 +44,21 @@ const CA_FILE_MAX: usize = 64 * 1024;
 
 pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<()> {
     match args.command {
-        None => list(&connect(config_dir).await?, args.log, args.output.output).await,
+        None => {
+            let period = Period::parse(&args.period)?;
+            list(
+                &connect(config_dir).await?,
+                args.log,
+                period,
+                args.all,
+                args.output.output,
+            )
+            .await
+        }
+        Some(AuditCommand::Report { period, format, out }) => {
+            let period = Period::parse(&period)?;
+            report::run(&connect(config_dir).await?, period, format, out.as_deref()).await
+        }
         Some(AuditCommand::Logs { store, output }) => {
             let source = Source::open(config_dir, &store).await?;
             output::print(&output::rows(&source.logs().await?, output.output)?)?;
@@ -121,18 +136,21 @@ impl RestoreRecord {
     }
 }
 
-async fn list(cluster: &Cluster, log: u32, format: Format) -> Result<()> {
+async fn list(cluster: &Cluster, log: u32, period: Period, all: bool, format: Format) -> Result<()> {
     let (_, first_page) = live::locate(cluster, log).await?;
-    let request = |after: String| v1::ListRequest {
+    let request = |after: String| v1::SearchAuditRequest {
         after: if after.is_empty() {
             first_page.clone()
         } else {
             after
         },
         limit: 0,
+        since: period.since,
+        until: period.until,
+        omit_routine: !all && matches!(format, Format::Table | Format::Wide),
     };
     let records = cluster
-        .list(Control::list_audit, request, |page| (page.records, page.next))
+        .list(Control::search_audit, request, |page| (page.records, page.next))
         .await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
     output::print(&output::rows(&rows, format)?)?;

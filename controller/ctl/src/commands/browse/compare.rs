@@ -1,5 +1,6 @@
 //! `diff`: lists the differences between two snapshots.
 
+pub(crate) mod growth;
 mod text;
 
 use super::{
@@ -152,6 +153,7 @@ pub(crate) async fn run(
     before: &Address,
     after: &Address,
     text_options: Option<TextOptions>,
+    only_sizes: bool,
     format: Format,
 ) -> Result<()> {
     let opener = Opener::new(cluster).await?;
@@ -160,6 +162,12 @@ pub(crate) async fn run(
     let resolve = |address| cluster.resolve_to(Purpose::Examine, address, needs_complete);
     let before = opener.open(&resolve(before).await?).await?;
     let after = opener.open(&resolve(after).await?).await?;
+    if only_sizes {
+        let found = growth::measure(&before, &after).await?;
+        output::report(&output::rows(&found.largest, format)?);
+        message!("Total growth: {}", growth::signed(found.total));
+        return verdict(found.differences);
+    }
     let found = Collector::new();
     let rows = match text_options {
         None => {
@@ -185,7 +193,11 @@ pub(crate) async fn run(
     if hides_secrets && rows.iter().any(|row| row.text.contains(secrets::HIDDEN)) {
         message!("{}", secrets::NOTE);
     }
-    match rows.len() {
+    verdict(rows.len())
+}
+
+fn verdict(differences: usize) -> Result<()> {
+    match differences {
         0 => Ok(()),
         count => Err(findings(format!(
             "the snapshots differ in {}",

@@ -1,7 +1,7 @@
 //! The state that requests share, and the extractor through which a handler uses it.
 
 use super::{
-    access::Person,
+    access::{Person, Rights},
     failure::{Failure, Reply},
     session::Session,
     shared::Shared,
@@ -32,7 +32,7 @@ pub(in crate::console) struct Console {
 
 /// How the console authenticates requests.
 pub(in crate::console) enum Mode {
-    Personal(Session),
+    Personal(Session, Rights),
     Shared(Box<Shared>),
 }
 
@@ -99,6 +99,8 @@ pub(in crate::console) struct Page {
     theme: Theme,
     /// Whether pages may reload automatically.
     reloads: bool,
+    /// Whether the browser's user has chosen a time zone.
+    has_chosen_zone: bool,
     /// The request's path and query below the base path, if the request can be repeated safely.
     here: Option<String>,
 }
@@ -109,6 +111,7 @@ impl Page {
         visitor: Visitor,
         theme: Theme,
         reloads: bool,
+        has_chosen_zone: bool,
         here: Option<String>,
     ) -> Self {
         Self {
@@ -116,6 +119,7 @@ impl Page {
             visitor,
             theme,
             reloads,
+            has_chosen_zone,
             here,
         }
     }
@@ -135,8 +139,8 @@ impl Page {
     }
 
     /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. It
-    /// uses `is_shared`, `can_operate` and `can_audit` to omit the links and buttons that the visitor cannot use. A
-    /// value named `refresh` reloads the page after that many seconds, unless the user has turned that off.
+    /// uses `is_shared`, `can_restore` and the fields of [`Rights`] to omit the links and buttons that the visitor cannot
+    /// use. A value named `refresh` reloads the page after that many seconds, unless the user has turned that off.
     pub(in crate::console) fn render(&self, template: &str, values: Value) -> Reply {
         Ok(self.html(template, values)?)
     }
@@ -170,17 +174,24 @@ impl Page {
                 cluster.context.tls.identity().name.to_string(),
             ),
         };
+        let rights = match (&self.console.mode, person) {
+            (Mode::Personal(_, rights), _) => *rights,
+            (Mode::Shared(_), person) => person.map_or_else(|| Rights::of_role("viewer"), Rights::of_person),
+        };
         let values = context! {
             base => self.visitor.base.clone(),
             csrf => self.visitor.csrf.clone(),
             is_shared => self.is_shared(),
-            can_operate => person.is_none_or(|person| person.can_operate),
-            can_audit => person.is_none_or(|person| person.can_audit),
+            can_operate => rights.can_operate,
+            can_restore => rights.can_operate && !self.is_shared(),
+            can_audit => rights.can_audit,
+            can_administer => rights.can_administer,
             here => self.here.clone(),
             now => format::now(),
             theme => self.theme.name(),
             reloads => self.reloads,
             zone => zone::name(&zone::current()),
+            has_chosen_zone => self.has_chosen_zone,
             program,
             cluster_name => cluster.context.cluster_name.to_string(),
             identity,

@@ -25,9 +25,12 @@ use fields::Fields;
 use minijinja::context;
 use std::sync::Arc;
 
-pub(super) fn routes(runs: Arc<Runs>) -> Router {
+pub(super) fn routes(runs: Arc<Runs>, undos: Arc<super::undo::Runs>) -> Router {
     Router::new()
-        .route("/restores", get(list::show))
+        .route(
+            "/restores",
+            get(list::show).with_state((Arc::clone(&runs), undos)),
+        )
         .route("/restore", get(show_form))
         .route("/restore/preview", post(create_preview))
         .route("/restore/{id}", get(show))
@@ -42,7 +45,7 @@ async fn show_form(page: Page, Query(fields): Query<Fields>) -> Reply {
 }
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
-    let completed = fields.clone().with_proposed_target();
+    let completed = fields.clone().completed();
     match Box::pin(preview::create(&page.cluster().for_request(), &completed)).await {
         Ok(preview) => page.redirect(&format!("/restore/{}", runs.add(preview))),
         // The form is shown again with the user's input.

@@ -13,6 +13,8 @@ use std::fs;
 
 /// The name of a missing root. It would be markup if it were not escaped.
 const MISSING: &str = "<i>missing";
+/// The only script of a page.
+pub(super) const SCRIPT: &str = r#"<script src="/console.js" defer></script>"#;
 
 #[test]
 fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
@@ -37,12 +39,16 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
         "web1/lost is not recovered",
         "host recover web1",
     ]);
+    let omitted = page(&console, "/hosts/recover?name=web1&omit=lost&accept_suspect=on");
+    let omitted = omitted.shows(&["host recover web1 --omit lost --accept-suspect"]);
+    assert!(!omitted.text().contains("web1/lost is not recovered"));
     let _ = page(&console, "/hosts?q=mail").shows(&["No host matches"]);
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 
     everything_becomes_protected(&cluster, &console);
     a_partial_job_names_its_paths(&cluster, &console);
 
+    cluster.kill_agent("web1");
     cluster.stop_controller();
     let response = console
         .get("/")
@@ -52,13 +58,18 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     cluster.start_controller(None);
     cluster.wait_ready();
     let _ = page(&console, "/").shows(&["web1/good"]);
+    let hosts = page(&console, "/hosts").shows(&["Last seen"]);
+    assert!(!hosts.text().contains("Last seen –"), "{}", hosts.text());
+
+    let _ = cluster.ctl(["delete", "agent", "web1", "--yes"]).ok();
+    let _ = page(&console, "/hosts").shows(&["Deleted hosts that have backups Recover web1"]);
 }
 
 /// Requests a page, and checks the rules that apply to all pages.
 #[track_caller]
 pub(super) fn page(console: &Console, path: &str) -> Response {
     let response = console.get(path).expect(200);
-    let html = response.html();
+    let html = response.html().replacen(SCRIPT, "", 1);
     for forbidden in ["<script", "<style", " style=", MISSING] {
         assert!(!html.contains(forbidden), "{path} contains {forbidden}");
     }
@@ -115,6 +126,8 @@ fn problems_come_first(console: &Console) {
     };
     assert_eq!(listed("/?state=at-risk"), ["web1/lost"]);
     assert_eq!(listed("/?q=GOOD&page=99"), ["web1/good"]);
+    assert_eq!(listed("/?q=+web1/g+"), ["web1/good"]);
+    assert!(listed("/?q=eb1/").is_empty() && listed("/jobs?q=eb1/").is_empty());
     assert_eq!(listed("/jobs?problems=true"), ["web1/lost"]);
     let _ = page(console, "/?state=protected").shows(&["No source matches"]);
     let _ = page(console, "/source?source=web1/lost").shows(&[
@@ -211,4 +224,9 @@ fn a_failed_backup_is_shown_before_the_source_is_at_risk() {
     for path in ["/", "/source?source=web1/data"] {
         assert!(!page(&console, path).text().contains(FAILED), "{path}");
     }
+
+    // The loss of the only directory is a risk at once.
+    fs::rename(&root, allowed.join("moved")).unwrap();
+    back_up(&cluster, &console, "web1/data", "failed");
+    let _ = page(&console, "/source?source=web1/data").shows(&["This source is at risk"]);
 }

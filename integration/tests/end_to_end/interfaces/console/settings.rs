@@ -180,7 +180,7 @@ fn an_unedited_form_changes_nothing(cluster: &Cluster, console: &Console) {
 fn concurrent_edits_are_refused(cluster: &Cluster, console: &Console) {
     let form = console.get("/settings/policy?edit=rare");
     let preview = proceed(console, &form, &[("keep.daily", "1")])
-        .shows(&["reduces protection", "- daily: 3 + daily: 1"]);
+        .shows(&["Retention changes for 1 source", "- daily: 3 + daily: 1"]);
     let editor = console.post(
         "/settings/policy/yaml",
         &[("edit", "rare"), ("version", &form.field("version"))],
@@ -222,6 +222,9 @@ fn roles_and_approvals_apply(cluster: &Cluster, console: &Console) {
     );
     let waiting = proceed(console, &preview, &[]).shows(&["Approval required"]);
     let _ = console.get("/").shows(&["1 open request", "rare (pending"]);
+    let _ = console
+        .get("/approvals")
+        .shows(&["Difference", "- daily: 30", "+ daily: 2"]);
     assert_eq!(document(cluster, "policies", "rare")["keep"]["daily"], 30);
     let id = cluster.ctl(["approve", "-o", "name"]).ok().text();
     let _ = cluster

@@ -61,7 +61,7 @@ pub(super) async fn differences(
             && let Some(source) = latest.first().map(|root| root.clear.source.clone())
         {
             latest = roots(cluster, vec![back_up(cluster, source).await?]).await?;
-            // The present state of the units replaces the result of their start.
+            // The comparison of the units, ports, firewall and temporary paths replaces the result of their start.
             if !lost.unread.contains(&Aspect::Services) {
                 step_severity = Severity::Note;
             }
@@ -110,7 +110,11 @@ async fn latest_roots(cluster: &Cluster, host: &Name) -> Result<Vec<Root>> {
 
 async fn back_up(cluster: &Cluster, source: SourceRef) -> Result<SnapshotId> {
     message!("Backing up {source}, which records the present state of its host");
-    let target = BackupTarget { source, agent: None };
+    let target = BackupTarget {
+        source,
+        agent: None,
+        label: None,
+    };
     let id = backup::start(cluster, &target, true).await?;
     let finished = job::follow(cluster, id).await?;
     let has_snapshot = [job_state::SUCCEEDED, job_state::PARTIAL].contains(&finished.state.as_str());

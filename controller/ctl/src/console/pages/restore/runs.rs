@@ -1,9 +1,10 @@
 //! The previews and restores since the console started, and their states. They are kept only in memory.
 
 use super::{preview::Preview, task::Task};
+use crate::rows::JobRow;
 use holdfast_core::{ErrorKind, Fault, JobId, Result, fault::not_found};
 use holdfast_restore::Progress;
-use minijinja::{Value, context};
+use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -88,8 +89,8 @@ impl Runs {
     }
 
     /// Marks a previewed restore as started, and returns it with its controls. Of several concurrent calls, only one
-    /// succeeds.
-    pub(super) fn claim(&self, id: u64) -> Result<(Pending, Controls)> {
+    /// succeeds; the others return `None`.
+    pub(super) fn claim(&self, id: u64) -> Result<Option<(Pending, Controls)>> {
         let mut runs = self.0.lock();
         let is_busy = runs.values().any(|run| matches!(run.state, State::Running(_)));
         let run = find(&mut runs, id)?;
@@ -98,12 +99,7 @@ impl Runs {
         let pending = match &run.state {
             State::Previewed(pending, _) | State::NeedsApproval(pending, _) => Arc::clone(pending),
             State::Expired => return conflict("This preview has expired.", "Preview the restore again."),
-            _ => {
-                return conflict(
-                    "This restore has already been started.",
-                    "Go back and reload the page to see its state.",
-                );
-            }
+            _ => return Ok(None),
         };
         let controls = Controls {
             target: pending.destination.clone(),
@@ -121,7 +117,7 @@ impl Runs {
             true => State::Running(controls.clone()),
             false => State::Submitting,
         };
-        Ok((pending, controls))
+        Ok(Some((pending, controls)))
     }
 
     /// The restore that runs in this process, if any.
@@ -138,22 +134,28 @@ impl Runs {
         }
     }
 
-    /// The template values of the runs that were started, newest first.
-    pub(super) fn started(&self) -> Value {
+    /// The template values of the runs that were started, newest first. `jobs` has the states of those on agents.
+    pub(super) fn started(&self, jobs: &[JobRow]) -> Value {
         let runs = self.0.lock();
         let started = runs.iter().rev().filter_map(|(id, run)| {
             let mut outcome = None;
+            let mut job = None;
             let state = match &run.state {
                 State::Previewed(..) | State::Expired => return None,
                 State::Running(_) => "Running",
                 State::NeedsApproval(..) => "Needs approval",
-                State::Submitting | State::Submitted(_) => "Sent to the agent",
+                State::Submitting => "Submitting",
+                State::Submitted(submitted) => {
+                    job = jobs.iter().find(|row| row.id == *submitted);
+                    "Sent to the agent"
+                }
                 State::Finished(values) => {
                     outcome = Some(values.clone());
                     "Ended"
                 }
             };
-            Some(context! { id => *id, state, outcome, preview => run.preview.clone() })
+            let job = Value::from(Serde(job));
+            Some(context! { id => *id, state, outcome, job, preview => run.preview.clone() })
         });
         started.collect()
     }
