@@ -4,6 +4,7 @@
 //! successor is stored. The objects of a lost, rolled-back or diverged catalog are therefore retained.
 
 mod import;
+mod placement;
 mod repair;
 mod server;
 

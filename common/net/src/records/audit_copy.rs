@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 /// Number of records in every segment of a log but the last.
 pub const SEGMENT_RECORDS: u64 = 256;
+/// Maximum number of audit objects that are read from one store. They hold about 250 million records.
+pub const OBJECTS_MAX: usize = 1_000_000;
 
 const HEAD_FORMAT: &str = "holdfast-audit-head-1";
 const SETTINGS_FORMAT: &str = "holdfast-access-1";

@@ -18,7 +18,7 @@ use holdfast_proto::v1;
 use prost::Message as _;
 
 /// Maximum total size of a takeover request: the size of one catalog backup, plus the same amount each for root objects
-/// and for audit objects.
+/// and for audit objects. The segments that follow the request do not count.
 const TAKEOVER_MAX: usize = 3 * limits::SEALED_BLOB_MAX;
 /// Maximum number of catalog backups in a takeover request.
 const BACKUPS_MAX: usize = 64;
@@ -41,9 +41,10 @@ impl Control {
     ) -> Result<v1::TakeOverResponse> {
         let view = self.catalog.read().await?;
         let (mut takeover, mut records, mut len) = (Takeover::default(), Vec::new(), 0);
-        let (mut store, mut audit_bytes) = (None, Vec::new());
+        let (mut store, mut audit_bytes, mut segments_follow) = (None, Vec::new(), false);
         let stream_error = |status: tonic::Status| Error::Unavailable(status.message().into());
-        while let Some(part) = parts.message().await.map_err(stream_error)? {
+        while !segments_follow && let Some(part) = parts.message().await.map_err(stream_error)? {
+            segments_follow = part.segments_follow;
             len += part.encoded_len();
             if len > TAKEOVER_MAX {
                 return Err(Error::too_large(format!(
@@ -115,7 +116,9 @@ impl Control {
         }
         answer.settings_to_enter = self.settings_to_enter(&channels)?;
         // The approval rules follow everything else, because they would apply to the steps above.
-        answer.access = Some(audit_copy::import(&self.catalog, &actor, audit, plan.as_ref()).await?);
+        drop(view);
+        let rest = segments_follow.then_some(parts);
+        answer.access = Some(audit_copy::import(&self.catalog, &actor, audit, rest, plan.as_ref()).await?);
         Ok(answer)
     }
 }

@@ -1,7 +1,10 @@
 //! The part of a takeover that imports audit objects. The holder of the old recovery kit has verified their
 //! signatures. Every step skips what the catalog already has, so an interrupted import can be repeated.
 
-use super::AccessSettings;
+use super::{
+    AccessSettings, missing_record,
+    placement::{Placement, place},
+};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
@@ -13,11 +16,11 @@ use crate::{
     },
     error::{Error, Result},
     raft::Catalog,
+    wire::invalid,
 };
-use holdfast_core::{ClusterId, ErrorKind, Name};
+use holdfast_core::{ClusterId, ErrorKind, Name, limits};
 use holdfast_net::{
-    audit::Head,
-    audit_copy::{Object, SEGMENT_RECORDS, Settings},
+    audit_copy::{OBJECTS_MAX, Object, SEGMENT_RECORDS, Segment, Settings},
     replacement::Plan,
 };
 use holdfast_proto::v1;
@@ -30,8 +33,8 @@ const SKIPPED_MAX: usize = 20;
 pub(crate) struct AuditImport {
     /// Newest first.
     settings: Vec<Settings<AccessSettings>>,
-    /// The records of each log, starting with record 1.
-    logs: Vec<(ClusterId, Vec<Audit>)>,
+    /// The segments that are part of the request itself.
+    segments: Vec<Segment>,
 }
 
 impl AuditImport {
@@ -41,10 +44,7 @@ impl AuditImport {
         for object in serde_json::Deserializer::from_slice(bytes).into_iter::<Object>() {
             match object? {
                 Object::Settings(file) => all.settings.push(serde_json::from_str(&file)?),
-                Object::Segment(segment) => match all.logs.last_mut() {
-                    Some((_, records)) if segment.previous.sequence > 0 => records.extend(segment.records),
-                    _ => all.logs.push((segment.cluster, segment.records)),
-                },
+                Object::Segment(segment) => all.segments.push(segment),
             }
         }
         all.settings.sort_by_key(|settings| {
@@ -55,11 +55,12 @@ impl AuditImport {
 }
 
 /// Imports the settings, then the logs. The recovery plans must have been imported before. `plan` is set while
-/// this controller replaces a lost one.
+/// this controller replaces a lost one. `rest` has further segments, of which one at a time is in memory.
 pub(crate) async fn import(
     catalog: &Catalog,
     actor: &Actor,
     objects: AuditImport,
+    rest: Option<tonic::Streaming<v1::TakeOverRequest>>,
     plan: Option<&Plan>,
 ) -> Result<v1::ImportedAccess> {
     let view = catalog.read().await?;
@@ -96,17 +97,20 @@ pub(crate) async fn import(
             ..Admin::first(plan.admin.clone())
         });
     }
-    for (cluster, records) in &objects.logs {
-        run.import_log(*cluster, records).await?;
-    }
+    drop(view);
     // The caller's own record comes last, because it may revoke the certificate of this call.
-    admins.sort_by_key(|admin| matches!(actor, Actor::Admin(name) if *name == admin.name));
-    for admin in admins {
-        if view.is_new_admin_state(&admin)? {
-            run.propose(AuditChange::ImportAdmin(admin)).await?;
-        }
+    let (own, others): (Vec<_>, Vec<_>) = admins
+        .into_iter()
+        .partition(|admin| matches!(actor, Actor::Admin(name) if *name == admin.name));
+    run.import_admins(others).await?;
+    for segment in objects.segments {
+        run.import_segment(segment).await?;
     }
-    let users = view.users_without_credentials()?.into_iter();
+    if let Some(parts) = rest {
+        run.import_stream(parts).await?;
+    }
+    run.import_admins(own).await?;
+    let users = catalog.view().users_without_credentials()?.into_iter();
     let suspended = users.filter(|user| user.is_active(catalog.now()));
     run.report.suspended_users = suspended.map(|user| user.spec.name.to_string()).collect();
     Ok(run.report)
@@ -204,38 +208,95 @@ impl ImportRun<'_> {
         Ok(())
     }
 
-    /// Extends the imported log that `records` continue. A log that diverges from all known ones gets a new number.
-    async fn import_log(&mut self, cluster: ClusterId, records: &[Audit]) -> Result<()> {
-        let view = self.catalog.view();
-        let (logs, head) = (
-            view.audit_logs()?,
-            records.last().map(Head::at).unwrap_or_default(),
-        );
-        let (mut log, mut new) = (logs.last().map_or(OWN_LOG, |last| last.number) + 1, records);
-        for known in &logs {
-            if view.audit_head_at(known.number, head.sequence)? == Some(head) {
-                return Ok(());
-            }
-            if known.number != OWN_LOG
-                && let Some(at) = records.iter().position(|record| Head::at(record) == known.head)
-            {
-                (log, new) = (known.number, &records[at + 1..]);
-            }
-        }
-        for batch in new.chunks(SEGMENT_RECORDS as usize) {
-            match self
-                .propose(AuditChange::ImportRecords {
-                    log,
-                    cluster,
-                    records: batch.to_vec(),
-                })
-                .await?
-            {
-                0 => break,
-                count => self.report.audit_records += count,
+    async fn import_admins(&mut self, admins: Vec<Admin>) -> Result<()> {
+        for admin in admins {
+            let is_new = self.catalog.view().is_new_admin_state(&admin)?;
+            if is_new {
+                self.propose(AuditChange::ImportAdmin(admin)).await?;
             }
         }
         Ok(())
+    }
+
+    async fn import_stream(&mut self, mut parts: tonic::Streaming<v1::TakeOverRequest>) -> Result<()> {
+        let stream_error = |status: tonic::Status| Error::Unavailable(status.message().into());
+        let (mut line, mut count) = (Vec::<u8>::new(), 0);
+        while let Some(part) = parts.message().await.map_err(stream_error)? {
+            if count == OBJECTS_MAX || line.len() + part.audit_part.len() > limits::SEALED_BLOB_MAX {
+                return Err(Error::too_large(format!(
+                    "a takeover imports at most {OBJECTS_MAX} audit segments of at most {} bytes each",
+                    limits::SEALED_BLOB_MAX
+                )));
+            }
+            line.extend_from_slice(&part.audit_part);
+            if line.ends_with(b"\n") {
+                let Ok(Object::Segment(segment)) = serde_json::from_slice(&std::mem::take(&mut line)) else {
+                    return Err(invalid("a segment of the old audit log cannot be read"));
+                };
+                self.import_segment(segment).await?;
+                count += 1;
+            }
+        }
+        if line.is_empty() {
+            Ok(())
+        } else {
+            Err(invalid("the last segment of the old audit log is incomplete"))
+        }
+    }
+
+    /// Extends the imported log that `segment` continues. A log that diverges from all known ones gets a new number.
+    async fn import_segment(&mut self, segment: Segment) -> Result<()> {
+        let view = self.catalog.read().await?;
+        let head_at = |log, sequence| view.audit_head_at(log, sequence);
+        let placement = place(&view.audit_logs()?, head_at, &segment)?;
+        let (log, length, twin) = match placement {
+            Placement::Known => return Ok(()),
+            Placement::Detached => {
+                self.skip(format!("the audit log of cluster {} has a gap", segment.cluster));
+                return Ok(());
+            }
+            Placement::Append { log, length, twin } => (log, length, twin),
+        };
+        let shared = segment.previous.sequence;
+        for after in (length..shared).step_by(SEGMENT_RECORDS as usize) {
+            let records = (after + 1..=shared.min(after + SEGMENT_RECORDS))
+                .map(|sequence| {
+                    view.audit_record(twin, sequence)?
+                        .ok_or_else(|| missing_record(sequence))
+                })
+                .collect::<Result<Vec<_>>>()?;
+            if !self.append(log, segment.cluster, records).await? {
+                return Ok(());
+            }
+        }
+        let mut records = segment.records;
+        records.retain(|record| record.sequence > length);
+        for batch in records.chunks(SEGMENT_RECORDS as usize) {
+            if !self.append(log, segment.cluster, batch.to_vec()).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the catalog accepted the records.
+    async fn append(&mut self, log: u32, cluster: ClusterId, records: Vec<Audit>) -> Result<bool> {
+        let count = self
+            .propose(AuditChange::ImportRecords {
+                log,
+                cluster,
+                records,
+            })
+            .await?;
+        self.report.audit_records += count;
+        Ok(count > 0)
+    }
+
+    fn skip(&mut self, reason: String) {
+        let skipped = &mut self.report.skipped;
+        if skipped.len() < SKIPPED_MAX && !skipped.contains(&reason) {
+            skipped.push(reason);
+        }
     }
 
     /// Returns the number of items that the change affected. A refusal is added to the report.
@@ -249,10 +310,7 @@ impl ImportRun<'_> {
             Err(Error::Refused(refusal))
                 if matches!(refusal.kind, ErrorKind::Conflict | ErrorKind::TooLarge) =>
             {
-                let skipped = &mut self.report.skipped;
-                if skipped.len() < SKIPPED_MAX && !skipped.contains(&refusal.text) {
-                    skipped.push(refusal.text);
-                }
+                self.skip(refusal.text);
                 Ok(0)
             }
             outcome => outcome.map(|_| 0),

@@ -4,12 +4,14 @@
 
 use crate::{
     catalog::{
-        Actor, CatalogView, Queries as _, keys,
+        Actor, CatalogView, Queries as _,
+        audit::{AuditQueries as _, OWN_LOG},
+        keys,
         kv::Read as _,
         merges::{Difference, Merges},
         model::{
-            Agent, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot, SnapshotState,
-            Source, Vault, Verdict, Version,
+            Agent, Audit, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot,
+            SnapshotState, Source, Vault, Verdict, Version,
         },
         paged,
         query::groups::GroupQueries as _,
@@ -28,8 +30,8 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-/// Number of recent audit records that are searched for a change to a snapshot.
-const AUDIT_SEARCHED: usize = 32;
+/// Maximum number of new audit records that are searched. A longer burst causes a complete backup.
+const AUDIT_SEARCHED: u64 = 4096;
 /// Beyond this number, deleted on-change snapshots are listed only by ID. One busy source has 10,000 of them.
 const DELETED_RECORDS_MAX: usize = 1000;
 /// Maximum number of tombstones in a backup. A merge may bring back the snapshots and pages beyond it.
@@ -273,24 +275,16 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     pub(super) fn of(view: &CatalogView, previous: &Self) -> Result<Self> {
         let [mut urgent, mut snapshots, mut routine] = [(); 3].map(|()| DefaultHasher::new());
-        let audit = view.audit(None, AUDIT_SEARCHED)?.items;
-        let newest = audit.first().map_or(0, |record| record.sequence);
-        let mut relevant = audit.iter().filter(|record| {
-            let kinds = ["snapshot.", "retention.", "journal.", "user.", "approval."];
-            record.sequence > previous.newest && kinds.iter().any(|kind| record.action.starts_with(kind))
-        });
-        // Only recent records are searched. A burst of others, such as reads, must not hide a relevant one.
-        let has_unsearched = newest.saturating_sub(previous.newest) > AUDIT_SEARCHED as u64;
-        let audited = if relevant.clone().next().is_some() || has_unsearched {
-            newest
-        } else {
-            previous.audited
-        };
-        let system = Actor::System.to_string();
-        let requested = if relevant.any(|record| record.actor != system) {
-            newest
-        } else {
-            previous.requested
+        let newest = view
+            .audit(None, 1)?
+            .items
+            .first()
+            .map_or(0, |record| record.sequence);
+        let read = |sequence| view.audit_record(OWN_LOG, sequence);
+        let (audited, requested) = match changed_by(previous.newest, newest, read)? {
+            ChangedBy::Nobody => (previous.audited, previous.requested),
+            ChangedBy::System => (newest, previous.requested),
+            ChangedBy::Person => (newest, newest),
         };
         audited.hash(&mut snapshots);
         requested.hash(&mut urgent);
@@ -321,6 +315,34 @@ impl Fingerprint {
             newest,
         })
     }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum ChangedBy {
+    Nobody,
+    System,
+    Person,
+}
+
+/// Who changed snapshots, WAL or access in the audit records after `seen`. Records that are too many to search count
+/// as a person's change.
+fn changed_by(seen: u64, newest: u64, read: impl Fn(u64) -> Result<Option<Audit>>) -> Result<ChangedBy> {
+    if newest.saturating_sub(seen) > AUDIT_SEARCHED {
+        return Ok(ChangedBy::Person);
+    }
+    let kinds = ["snapshot.", "retention.", "journal.", "user.", "approval."];
+    let (system, mut found) = (Actor::System.to_string(), ChangedBy::Nobody);
+    for sequence in seen + 1..=newest {
+        if let Some(record) = read(sequence)?
+            && kinds.iter().any(|kind| record.action.starts_with(kind))
+        {
+            if record.actor != system {
+                return Ok(ChangedBy::Person);
+            }
+            found = ChangedBy::System;
+        }
+    }
+    Ok(found)
 }
 
 /// The fingerprint for a store that holds only some vaults. Backups to other vaults do not change it.
@@ -438,4 +460,36 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
 
 fn damaged_packs(view: &CatalogView) -> Result<Vec<PackId>> {
     Ok(view.damaged_packs(None)?.iter().map(|damage| damage.id).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_of_records_does_not_hide_a_hold() {
+        let read = |sequence: u64| {
+            let (actor, action) = match sequence {
+                2 => ("admin/ann".to_owned(), "snapshot.hold"),
+                3 => (Actor::System.to_string(), "snapshot.delete"),
+                _ => (Actor::System.to_string(), "backup.finish"),
+            };
+            Ok(Some(Audit {
+                sequence,
+                at: 0,
+                actor,
+                action: action.into(),
+                object: String::new(),
+                outcome: "ok".into(),
+                hash: [0; 32],
+            }))
+        };
+        assert_eq!(changed_by(1, 500, read).unwrap(), ChangedBy::Person);
+        assert_eq!(
+            changed_by(1, 2 * AUDIT_SEARCHED, read).unwrap(),
+            ChangedBy::Person
+        );
+        assert_eq!(changed_by(2, 500, read).unwrap(), ChangedBy::System);
+        assert_eq!(changed_by(3, 500, read).unwrap(), ChangedBy::Nobody);
+    }
 }

@@ -29,6 +29,7 @@ use std::{
     convert::Infallible,
     time::{Duration, Instant},
 };
+use tonic::codegen::tokio_stream::{self, StreamExt as _, wrappers::ReceiverStream};
 
 /// The shortest time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,6 +37,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const PART_BYTES: usize = limits::MESSAGE_MAX / 2;
 /// Maximum number of root objects in one request message.
 const PART_ROOTS: usize = PART_BYTES / limits::ROOT_MAX;
+/// The import of more audit records than this is announced, because it takes noticeable time.
+const LONG_AUDIT_RECORDS: u64 = 50_000;
 
 #[derive(Serialize)]
 struct Report<'a> {
@@ -185,11 +188,10 @@ pub(crate) async fn submit(
 ) -> Result<Submitted> {
     let (mut parts, skipped) = request_messages(cluster, repository, kit).await?;
     let store_id = store.id();
-    let mut audit = StoredAudit::open(store, kit.clone()).await?;
+    let audit = StoredAudit::open(store, kit.clone()).await?;
     parts.extend(
         audit
-            .encode()
-            .await?
+            .encode_settings()?
             .chunks(PART_BYTES)
             .map(|part| v1::TakeOverRequest {
                 audit_part: bytes_of(part),
@@ -200,16 +202,41 @@ pub(crate) async fn submit(
         store: bytes_of(store_id.as_bytes()),
         // Even without audit objects, the final newline shows the controller that this client reads them.
         audit_part: bytes_of(b"\n"),
+        segments_follow: true,
         ..v1::TakeOverRequest::default()
     });
+    if audit.records() > LONG_AUDIT_RECORDS {
+        message!(
+            "The backups are imported first, and can be restored while {} follow.",
+            count_of(audit.records(), "audit record")
+        );
+    }
+    let (sender, receiver) = tokio::sync::mpsc::channel::<Vec<u8>>(1);
+    let segments = ReceiverStream::new(receiver).map(|part| v1::TakeOverRequest {
+        audit_part: part.into(),
+        ..v1::TakeOverRequest::default()
+    });
+    let mut failure = None;
+    let send = async {
+        failure = audit.send_segments(sender, PART_BYTES).await.err();
+        std::future::pending::<Infallible>().await
+    };
     let mut control = cluster.control();
     let response = tokio::select! {
-        response = control.take_over(tonic::codegen::tokio_stream::iter(parts)) => response,
+        response = control.take_over(tokio_stream::iter(parts).chain(segments)) => response,
+        never = send => match never {},
         never = print_progress(cluster) => match never {},
     };
-    let imported = response
+    let mut imported = response
         .map_err(|status| add_retry_hint(from_status(&status)))?
         .into_inner();
+    if let Some(fault) = failure {
+        imported
+            .access
+            .get_or_insert_default()
+            .skipped
+            .push(fault.to_string());
+    }
 
     for reason in &imported.reasons {
         message!("warning: {reason}");

@@ -11,17 +11,24 @@ use holdfast_core::{
 };
 use holdfast_net::{
     audit::Head,
-    audit_copy::{Id, Object, Segment, Settings},
+    audit_copy::{Id, OBJECTS_MAX, Object, SEGMENT_RECORDS, Segment, Settings},
     catalog_copy::COPY_MAX,
     kit::RecoveryKit,
 };
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use tokio::{sync::mpsc, task::JoinSet};
 
 /// How often the store is read if a running controller replaces objects in the meantime.
 const ATTEMPTS_MAX: usize = 5;
-/// Maximum size of the audit objects in a takeover request.
-const TAKEOVER_BYTES_MAX: usize = limits::SEALED_BLOB_MAX;
+/// Number of segments that are requested at once, which hides the latency of a bucket.
+const READ_AHEAD: usize = 32;
+/// A larger segment is not read ahead.
+const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
 
 /// The audit objects that the kit's cluster wrote to a store.
 pub(crate) struct StoredAudit {
@@ -41,7 +48,7 @@ pub(super) struct StoredLog {
     pub summary: Summary,
     /// The segments before `last`, oldest first.
     earlier: Vec<Id>,
-    /// Kept in memory, because a running controller replaces it.
+    /// The records after the last full segment. Kept in memory, because a running controller replaces their objects.
     last: Segment,
     /// Whether the segments reach back to record 1.
     is_complete: bool,
@@ -117,36 +124,37 @@ impl StoredAudit {
         }
     }
 
-    /// Encodes the settings and the complete logs for a takeover. Logs that exceed its size limit are cut off, so that
-    /// they do not prevent the import of the backups.
-    pub(crate) async fn encode(&mut self) -> Result<Vec<u8>> {
+    /// Encodes the settings for a takeover.
+    pub(crate) fn encode_settings(&self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        let mut push = |object: &Object| -> Result<bool> {
-            let json = serde_json::to_vec(object).map_err(invalid)?;
-            let fits = bytes.len() + json.len() <= TAKEOVER_BYTES_MAX;
-            if fits {
-                bytes.extend(json);
-            }
-            Ok(fits)
-        };
-        let mut fits = true;
         for settings in &self.settings {
-            fits &= push(settings)?;
+            serde_json::to_writer(&mut bytes, settings).map_err(invalid)?;
         }
+        Ok(bytes)
+    }
+
+    /// The number of records that [`Self::send_segments`] sends.
+    pub(crate) fn records(&self) -> u64 {
+        let complete = self.logs.iter().filter(|log| log.is_complete);
+        complete.map(|log| log.summary.head.sequence).sum()
+    }
+
+    /// Sends each segment of the complete logs as a line of JSON, in parts of at most `part_bytes`.
+    pub(crate) async fn send_segments(&self, parts: mpsc::Sender<Vec<u8>>, part_bytes: usize) -> Result<()> {
         for log in self.logs.iter().rev().filter(|log| log.is_complete) {
             let mut index = 0;
-            while fits && let Some(segment) = self.segment(log, index).await? {
-                fits = push(&Object::Segment(segment))?;
+            while let Some(segment) = self.segment(log, index).await? {
+                let mut line = serde_json::to_vec(&Object::Segment(segment)).map_err(invalid)?;
+                line.push(b'\n');
+                for part in line.chunks(part_bytes) {
+                    if parts.send(part.to_vec()).await.is_err() {
+                        return Err(invalid("the controller stopped reading the audit log"));
+                    }
+                }
                 index += 1;
             }
         }
-        if !fits {
-            let problem =
-                "the audit log is too large to be imported completely; save it with `audit export --from`";
-            message!("warning: {problem}");
-            self.problems.insert(problem.into());
-        }
-        Ok(bytes)
+        Ok(())
     }
 
     async fn scan(&mut self) -> Result<()> {
@@ -180,12 +188,13 @@ impl StoredAudit {
     /// Adds the log that ends with `last`, and returns its newest settings object.
     async fn follow(
         &mut self,
-        last: Segment,
+        mut last: Segment,
         listed: &BTreeSet<Id>,
         unvisited: &mut BTreeSet<Id>,
     ) -> Result<Option<Id>> {
         let writer = self.kit.cluster;
         let (mut segment, mut earlier, mut settings) = (last.clone(), Vec::new(), None);
+        let mut ahead = BTreeMap::new();
         let is_complete = loop {
             for head in segment.records.iter().rev().map(Head::at) {
                 unvisited.remove(&Id::segment(writer, head));
@@ -198,7 +207,14 @@ impl StoredAudit {
             }
             let id = Id::segment(writer, segment.previous);
             let previous = if listed.contains(&id) {
-                self.read(id).await?
+                if !ahead.contains_key(&id) {
+                    ahead = self.read_ahead(listed, id).await;
+                }
+                let bytes = ahead.remove(&id).flatten();
+                match bytes.and_then(|bytes| Object::open(id, &bytes, &self.kit).ok()) {
+                    Some(object) => Some(object),
+                    None => self.read(id).await?,
+                }
             } else {
                 None
             };
@@ -212,7 +228,13 @@ impl StoredAudit {
                     break false;
                 }
             }
-            earlier.push(id);
+            if earlier.is_empty() && ((segment.records.len() + last.records.len()) as u64) <= SEGMENT_RECORDS
+            {
+                last.previous = segment.previous;
+                last.records = [segment.records.as_slice(), last.records.as_slice()].concat();
+            } else {
+                earlier.push(id);
+            }
         };
         earlier.reverse();
         let summary = Summary {
@@ -231,20 +253,39 @@ impl StoredAudit {
         Ok(settings)
     }
 
-    async fn list(&self) -> Result<BTreeSet<Id>> {
-        let (mut ids, mut after) = (BTreeSet::new(), None);
-        loop {
+    /// Fetches the object `newest` and those before it. `None` marks a failure, which [`Self::read`] then explains.
+    async fn read_ahead(&self, listed: &BTreeSet<Id>, newest: Id) -> BTreeMap<Id, Option<Vec<u8>>> {
+        let mut reads = JoinSet::new();
+        for &id in listed.range(..=newest).rev().take(READ_AHEAD) {
+            let store = Arc::clone(&self.store);
+            reads.spawn(async move {
+                let name = ObjectName::audit(id.0);
+                let bytes = store.get(&name, READ_AHEAD_BYTES_MAX).await;
+                (id, bytes.ok().map(Vec::from))
+            });
+        }
+        reads.join_all().await.into_iter().collect()
+    }
+
+    async fn list(&mut self) -> Result<BTreeSet<Id>> {
+        let (mut ids, mut after, mut count) = (BTreeSet::new(), None, 0);
+        while count < OBJECTS_MAX {
             let page = self
                 .store
                 .list(Area::Audit, after.as_ref(), limits::LIST_PAGE)
                 .await?;
             let Some(last) = page.last() else { return Ok(ids) };
             after = Some(last.name.clone());
+            count += page.len();
             ids.extend(page.iter().filter_map(|listed| match listed.name.kind()? {
                 ObjectKind::Audit(id) => Some(Id(id)).filter(|id| id.is_written_by(self.kit.cluster)),
                 _ => None,
             }));
         }
+        self.problems.insert(format!(
+            "the directory audit/ reaches the limit of {OBJECTS_MAX} objects, so the rest was not read"
+        ));
+        Ok(ids)
     }
 
     /// Reads and verifies an object. One that cannot be used is noted as a problem.
