@@ -115,9 +115,29 @@ impl Current {
         }
         let changes = effects::of_policy(self.policies.get(before), policy);
         changes
-            .iter()
-            .map(|change| format!("with policy {after}, {change}"))
+            .into_iter()
+            .map(|change| match change.as_str() {
+                effects::retention::GENERAL_EFFECT => change,
+                _ => format!("with policy {after}, {change}"),
+            })
             .collect()
+    }
+
+    /// Whether applying `document` can change the retention of an existing source.
+    pub(super) fn may_change_retention(&self, document: &Document) -> Result<bool> {
+        Ok(match document {
+            Document::Policy(new) => self.policies.get(new.name.as_str()).is_some_and(|old| {
+                old.keep != new.keep || old.paused_from != new.paused_from || old.time_zone != new.time_zone
+            }),
+            Document::Source(new) => match (self.sources.get(&document.title()), &new.policy) {
+                (Some(row), Some(policy)) => row.policy.as_deref().unwrap_or(NO_POLICY) != policy.as_str(),
+                _ => false,
+            },
+            Document::Group(_) => {
+                self.documents.get(&document.title()).map(json).transpose()? != Some(json(document)?)
+            }
+            Document::Store(_) | Document::Plan(_) => false,
+        })
     }
 }
 

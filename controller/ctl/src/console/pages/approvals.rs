@@ -4,11 +4,16 @@ use crate::{
     cluster::{Control, request_id},
     commands::access::approve,
     console::{
-        http::{failure::Reply, page::Page},
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
         view::{difference, paging::Paged},
     },
+    effects::retention,
 };
 use axum::{Form, extract::Query};
+use futures::future::join_all;
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -29,7 +34,17 @@ pub(super) struct Decision {
 
 pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
     let (required, requests) = approve::list(page.cluster()).await?;
-    let requests = Paged::of(requests, selection.page, PAGE_SIZE).map(|request| {
+    let mut requests = Paged::of(requests, selection.page, PAGE_SIZE);
+    let mut previews = Vec::new();
+    for request in &requests.items {
+        previews.push(request.preview_retention(page.cluster()));
+    }
+    let previews = join_all(previews).await;
+    for (request, preview) in requests.items.iter_mut().zip(&previews) {
+        request.effects = retention::shown_effects(&request.effects, matches!(preview, Ok(Some(_))));
+    }
+    let previews: Value = previews.into_iter().map(section).collect();
+    let requests = requests.map(|request| {
         context! {
             details => format!("{:#}", request.details),
             difference => Value::from(Serde(difference::of_details(&request.details))),
@@ -39,7 +54,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let rejections = approve::rejections(page.cluster()).await?;
     page.render(
         "approvals.html",
-        context! { required, rejections => Value::from(Serde(rejections)), requests => Value::from(Serde(requests)) },
+        context! { required, previews, rejections => Value::from(Serde(rejections)), requests => Value::from(Serde(requests)) },
     )
 }
 

@@ -354,9 +354,9 @@ fn directories_containers_and_policies_are_set_from_options() {
         cluster,
         &format!("{shorten} --dry-run"),
         0,
-        "warning: policy long: retention may delete",
+        "Retention changes for 1 source",
     );
-    approve(cluster, shorten, "retention may delete");
+    approve(cluster, shorten, "Retention changes for 1 source");
     assert_eq!(policy(cluster, "long")["document"], expected);
     let _ = ctl(cluster, shorten).ok();
     expected["keep"] = json!({"daily": 30, "weekly": 2, "recovery": "14d"});

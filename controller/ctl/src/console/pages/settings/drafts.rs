@@ -107,7 +107,8 @@ impl Draft {
                 );
             }
         }
-        let outcome = set.apply(cluster, |_| {}).await?;
+        let current = set.changes(cluster).await?;
+        let outcome = set.apply(cluster, current, |_| {}).await?;
         // After an approval, only the remaining documents are submitted.
         set.documents.drain(..outcome.applied.len());
         for (change, mut applied) in changes.drain(..outcome.applied.len()).zip(outcome.applied) {
