@@ -173,7 +173,7 @@ fn write_block(id: i32, input: &mut impl BufRead, output: &mut impl Write) -> Re
     }
 }
 
-/// Fails unless the database `name` is missing, has no tables, or is an earlier masked copy that nothing replicates.
+/// Fails unless the database `name` is missing, is empty, or is an earlier masked copy that nothing replicates.
 /// Returns whether it exists.
 pub fn check_replaceable(client: &Client, name: &str) -> Result<bool> {
     let is_marked: Option<bool> = client.query(&format!(
@@ -191,6 +191,8 @@ pub fn check_replaceable(client: &Client, name: &str) -> Result<bool> {
         Err(DumpError::conflict(text))
     };
     let is_empty = "SELECT to_json(NOT EXISTS (SELECT FROM pg_class WHERE oid >= 16384) \
+                    AND NOT EXISTS (SELECT FROM pg_proc p WHERE oid >= 16384 AND NOT EXISTS (SELECT FROM pg_depend \
+                        WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e')) \
                     AND NOT EXISTS (SELECT FROM pg_largeobject_metadata))";
     if !is_marked && !client.in_database(name).query::<bool>(is_empty)? {
         return refuse("has data and is not a masked copy");
@@ -243,7 +245,8 @@ impl Archive<'_> {
         admin.cancel = Arc::default();
         let drop_temporary = || {
             admin.execute(&format!(
-                "SELECT format('DROP DATABASE %I WITH (FORCE)', datname) FROM pg_database \
+                "SELECT CASE WHEN datistemplate THEN format('ALTER DATABASE %I IS_TEMPLATE false', datname) END, \
+                 format('DROP DATABASE %I WITH (FORCE)', datname) FROM pg_database \
                  WHERE starts_with(datname, '{prefix}') \\gexec"
             ))
         };

@@ -144,6 +144,11 @@ impl Plan {
             let Some((column, first)) = masked.first() else {
                 continue;
             };
+            // These rules retain nulls, so a condition such as `num_nonnulls(a, b) = 1` depends on the rows.
+            let computed = masked.iter().filter(|(_, found)| found.rule.function().is_some());
+            if computed.count() > 1 {
+                continue;
+            }
             let samples = list(masked.iter().map(|(column, _)| sample(column)));
             let values = list(masked.iter().map(|(column, found)| {
                 format!(
@@ -223,9 +228,11 @@ fn check_foreign_keys(rules: &Rules, table: &Table, own: &TableRules, problems: 
             let expected = other.map_or(&Rule::Keep, |other| &other.rule);
             // Two expressions name different columns, so only the target can compare their results.
             let are_expressions = matches!((&found.rule, expected), (Rule::Sql(_), Rule::Sql(_)));
+            // The same is true of a generated column. To demand `keep` would disclose the values that it is computed from.
+            let is_generated = parent.is_some() && other.is_none();
             let remedy = if parent.is_some_and(|parent| parent.is_omitted) {
                 format!("must be empty, because {} is omitted", key.parent)
-            } else if found.rule == *expected || are_expressions {
+            } else if found.rule == *expected || are_expressions || is_generated {
                 continue;
             } else {
                 format!("needs the rule of {}.{}", key.parent, toml_key(referenced))

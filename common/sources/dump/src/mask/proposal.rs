@@ -39,7 +39,7 @@ pub(super) fn write(schema: &[Table]) -> (String, usize) {
 }
 
 fn propose(column: &Column) -> &'static str {
-    let name = format!("_{}_", column.name.to_lowercase());
+    let name = format!("_{}_{}_", column.name.to_lowercase(), snake_case(&column.name));
     let mentions = |words: &str| {
         words
             .split_whitespace()
@@ -54,4 +54,19 @@ fn propose(column: &Column) -> &'static str {
         },
         _ => REVIEW,
     }
+}
+
+/// The words of a name such as `dateOfBirth` or `Phone 2`, in lower case and separated by underscores.
+fn snake_case(name: &str) -> String {
+    let (mut words, mut follows_lowercase) = (String::new(), false);
+    for character in name.chars() {
+        if !character.is_alphabetic() || (follows_lowercase && character.is_uppercase()) {
+            words.push('_');
+        }
+        if character.is_alphabetic() {
+            words.extend(character.to_lowercase());
+        }
+        follows_lowercase = character.is_lowercase();
+    }
+    words
 }

@@ -1,4 +1,5 @@
 -- The tables whose rows pg_dump would copy, and partitioned tables. The jobs of pg_cron are never copied.
+SET jit = off;
 WITH configuration AS (
     SELECT item.* FROM pg_extension, unnest(extconfig, extcondition) AS item (oid, filter) WHERE extname <> 'pg_cron'
 ), names AS (
@@ -28,8 +29,8 @@ SELECT coalesce(json_agg(json_build_object(
                 WHEN base.oid = 'uuid'::regtype THEN 'uuid'
                 WHEN base.typcategory IN ('B', 'D', 'E', 'N', 'T') THEN 'scalar'
                 ELSE 'other' END,
-            'len_max', information_schema._pg_char_max_length(base.oid, information_schema._pg_truetypmod(a, t)),
-            'is_required', attnotnull OR t.typnotnull,
+            'len_max', information_schema._pg_char_max_length(base.oid, base.typmod),
+            'is_required', base.is_required,
             'is_generated', attgenerated <> '',
             'is_unique', keys.attnum IS NOT NULL,
             'has_one_null', coalesce(has_one_null, false),
@@ -39,8 +40,13 @@ SELECT coalesce(json_agg(json_build_object(
                 SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND objsubid = a.attnum
                     AND refobjid = c.oid AND deptype = 'i'))
         FROM pg_attribute a
-        JOIN pg_type t ON t.oid = atttypid
-        JOIN pg_type base ON base.oid = information_schema._pg_truetypid(a, t)
+        CROSS JOIN LATERAL (
+            -- A domain can be based on another domain.
+            WITH RECURSIVE chain (oid, typmod, is_required) AS (
+                SELECT atttypid, atttypmod, attnotnull
+                UNION ALL SELECT typbasetype, typtypmod, is_required OR typnotnull
+                FROM chain JOIN pg_type USING (oid) WHERE typtype = 'd')
+            SELECT chain.*, typname, typcategory FROM chain JOIN pg_type USING (oid) WHERE typtype <> 'd') base
         LEFT JOIN keys ON indrelid = c.oid AND keys.attnum = a.attnum
         WHERE attrelid = c.oid AND a.attnum > 0 AND NOT attisdropped ORDER BY a.attnum),
     'foreign_keys', ARRAY(

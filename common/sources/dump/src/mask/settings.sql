@@ -2,3 +2,16 @@
 DELETE FROM pg_db_role_setting WHERE setrole <> 0;
 UPDATE pg_db_role_setting SET setconfig = ARRAY(SELECT item FROM unnest(setconfig) item WHERE split_part(item, '=', 1) NOT LIKE '%.%');
 DELETE FROM pg_db_role_setting WHERE cardinality(setconfig) = 0;
+
+-- Keeps the target from computing the materialized views that read another server, whose rows are not masked.
+WITH RECURSIVE reads (reader, class, object) AS (
+    SELECT ev_class, refclassid, refobjid FROM pg_rewrite JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = oid
+    WHERE ev_type = '1'
+    UNION ALL SELECT inhparent, 'pg_class'::regclass, inhrelid FROM pg_inherits
+), remote (class, object) AS (
+    SELECT 'pg_class'::regclass::oid, ftrelid FROM pg_foreign_table
+    UNION SELECT 'pg_proc'::regclass, oid FROM pg_proc WHERE probin LIKE '%dblink'
+    UNION SELECT 'pg_class'::regclass, reader FROM remote JOIN reads USING (class, object)
+)
+UPDATE pg_class SET relispopulated = false
+WHERE relkind = 'm' AND oid IN (SELECT object FROM remote WHERE class = 'pg_class'::regclass);

@@ -4,7 +4,7 @@ use super::{
     Rules,
     plan::Plan,
     proposal,
-    schema::{Class, Column, ForeignKey, Name, Table},
+    schema::{Check, Class, Column, ForeignKey, Name, Table},
 };
 
 const RULES: &str = r#"[public.users]
@@ -179,4 +179,37 @@ fn a_proposal_stops_the_copy_until_it_is_reviewed() {
         .replace(r#"born = "review""#, r#"born = "keep""#)
         .replace(r#"buyer = "review""#, r#"buyer = "email""#);
     assert!(plan(&reviewed).is_ok(), "{reviewed}");
+}
+
+#[test]
+fn personal_numbers_are_not_proposed_for_keeping_in_any_style_of_name() {
+    for name in ["dateOfBirth", "CardNumber", "phone2", "tax id", "userSSN"] {
+        let mut tables = schema();
+        tables[0].columns[0].name = name.into();
+        assert_eq!(proposal::write(&tables).1, 3, "{name}");
+    }
+}
+
+#[test]
+fn a_reference_to_a_generated_column_need_not_be_kept() {
+    let mut tables = schema();
+    tables.truncate(2);
+    tables[1].foreign_keys[0].columns[0].1 = "search".into();
+    let rules = Rules::parse("rules.toml", RULES).unwrap();
+    assert!(Plan::new(&rules, &tables, None).is_ok());
+}
+
+#[test]
+fn a_check_that_depends_on_the_nulls_of_a_row_is_left_to_the_target() {
+    let mut tables = schema();
+    tables[0].columns[0].has_sequence = false;
+    tables[0].checks.push(Check {
+        name: "one_of".into(),
+        condition: "num_nonnulls(id, email) = 1".into(),
+        columns: vec!["id".into(), "email".into()],
+    });
+    let text = RULES.replace(r#"id = "keep""#, r#"id = "pseudonym""#);
+    let rules = Rules::parse("rules.toml", &text).unwrap();
+    let probes = Plan::new(&rules, &tables, None).unwrap().probes;
+    assert!(probes.iter().all(|probe| !probe.query.contains("num_nonnulls")));
 }

@@ -20,6 +20,9 @@ SELECT lo_from_bytea(0, 'zqmarker');
 CREATE FOREIGN DATA WRAPPER remote;
 CREATE SERVER billing FOREIGN DATA WRAPPER remote;
 CREATE USER MAPPING FOR PUBLIC SERVER billing OPTIONS (password 'zqmarker');
+CREATE FOREIGN TABLE payers (name text) SERVER billing;
+-- The copy would fail if the target computed this view.
+CREATE MATERIALIZED VIEW payer_names AS SELECT name FROM payers WITH NO DATA;
 ALTER DATABASE shop SET app.secret = 'zqmarker';
 ALTER DATABASE shop SET work_mem = '7MB';
 ANALYZE;
