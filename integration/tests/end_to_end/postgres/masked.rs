@@ -175,6 +175,13 @@ fn a_masked_copy_of_a_dump_replaces_no_other_database() {
 
     let production = format!("{} dbname=shop", dumped.server.connection());
     assert_reports(dumped.mask(&production, &[]), CONFLICT, "is not a masked copy");
+
+    let into = staging.connection();
+    let without_rules = ["--mask-key", "key", "--as", "copy", "--into", &into];
+    let refused = dumped
+        .cluster
+        .ctl(["restore", SOURCE].into_iter().chain(without_rules));
+    assert_reports(refused, INVALID, "--mask");
 }
 
 #[test]

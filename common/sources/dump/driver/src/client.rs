@@ -109,6 +109,10 @@ fn masked_product(request: &Request<'_>) -> Result<Option<Product>> {
     let args = request.dump;
     let file = absolute(&request.server.file())?;
     let Some(rules) = &args.mask else {
+        // Clap does not require `--mask` if an option that conflicts with it is given.
+        if args.mask_key.is_some() {
+            return Err(invalid("--mask-key requires --mask"));
+        }
         return match (args.propose_rules, file) {
             (true, Some(file)) => Ok(Some(Product::Proposal(file))),
             (true, None) => Err(invalid("--propose-rules requires --into file:PATH")),

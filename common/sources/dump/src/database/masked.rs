@@ -60,6 +60,10 @@ pub(crate) fn write_archive(
         let is_cron_job = entry.has_block && entry.object[1] == b"cron" && !by_key.contains_key(&entry.key());
         !is_cron_job && !entry.is_any(&WITHHELD_ENTRIES)
     });
+    // The objects of a loaded dump belong to the scratch server's superuser, which no other server has.
+    for entry in &mut contents.entries {
+        entry.clear_owner();
+    }
     let (mut blocks, mut script) = (Vec::new(), String::new());
     for entry in contents.entries.iter().filter(|entry| entry.has_block) {
         let Some(selection) = by_key.get(&entry.key()).filter(|_| entry.is_any(&[TABLE_DATA])) else {

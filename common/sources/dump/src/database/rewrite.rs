@@ -64,6 +64,12 @@ impl Entry {
         self.object[1..].join(&0)
     }
 
+    /// Makes the role that loads the archive the object's owner.
+    pub fn clear_owner(&mut self) {
+        let with_oids = b"false";
+        self.owner = [&integer(0)[..], &integer(with_oids.len() as i32), with_oids].concat();
+    }
+
     /// The statement that creates the object.
     pub fn statement(&self) -> &[u8] {
         &self.description[self.create.clone()][INTEGER_LEN..]
