@@ -226,7 +226,7 @@ fn a_failed_backup_is_shown_before_the_source_is_at_risk() {
     }
 
     // The loss of the only directory is a risk at once.
-    fs::rename(&root, allowed.join("moved")).unwrap();
+    rustix::fs::rename(&root, allowed.join("moved")).unwrap();
     back_up(&cluster, &console, "web1/data", "failed");
     let _ = page(&console, "/source?source=web1/data").shows(&["This source is at risk"]);
 }
