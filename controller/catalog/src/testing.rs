@@ -30,12 +30,27 @@ pub struct World {
     /// The `Proposal::elapsed` of the next entry.
     pub elapsed: u64,
     pub replication: crate::model::Replication,
+    /// Whether entries have `Proposal::audits_outcomes` if the level permits it.
+    audits_outcomes: bool,
 }
 
 impl World {
     /// A cluster with agent web1 and its source web1/data.
     pub fn new() -> Self {
+        Self::found(true)
+    }
+
+    /// Like `new`, but founded by a version that did not audit outcomes.
+    pub fn upgraded() -> Self {
+        Self {
+            audits_outcomes: true,
+            ..Self::found(false)
+        }
+    }
+
+    fn found(audits_outcomes: bool) -> Self {
         let mut world = Self {
+            audits_outcomes,
             kv: MemoryKv::default(),
             hash: CatalogHash::default(),
             index: 0,
@@ -82,7 +97,8 @@ impl World {
             request,
             time: self.time,
             elapsed: std::mem::take(&mut self.elapsed),
-            audits_outcomes: crate::level::in_force(&self.kv).unwrap() >= crate::level::OUTCOMES,
+            audits_outcomes: self.audits_outcomes
+                && crate::level::in_force(&self.kv).unwrap() >= crate::level::OUTCOMES,
             replication: self.replication.clone(),
             actor,
             on_behalf_of: None,

@@ -24,7 +24,7 @@ fn cluster() -> (World, SessionId, u64) {
 
 /// Like `cluster`, optionally with one node as a witness. Node N is at site `siteN`.
 fn cluster_with(witness: Option<u64>) -> (World, SessionId, u64) {
-    let mut world = World::new();
+    let mut world = World::upgraded();
     world.ok(Command::Roster(RosterChange::Form {
         name: name("ctl1"),
         founder: peer(1),
