@@ -1,3 +1,5 @@
+//! Tests of the memory bound of a scan.
+
 use super::*;
 use crate::events::versions::RowChange;
 
