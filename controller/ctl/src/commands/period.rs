@@ -12,7 +12,10 @@ pub(crate) struct Period {
 
 impl Period {
     pub(crate) fn parse(args: &PeriodArgs) -> Result<Self> {
-        let parse = |option, text: Option<&str>| text.map(|text| parse_time_option(option, text)).transpose();
+        let parse = |option, text: Option<&str>| {
+            text.map(|text| parse_time_option(option, from_midnight(text)))
+                .transpose()
+        };
         Self::new(
             parse("--since", args.since.as_deref())?,
             parse("--until", args.until.as_deref())?,
@@ -31,9 +34,27 @@ impl Period {
     }
 }
 
+/// As a bound of a period, a day means its start. Elsewhere, it means the current time of day.
+fn from_midnight(text: &str) -> &str {
+    match text.trim().to_lowercase().as_str() {
+        "today" => "today 00:00",
+        "yesterday" => "yesterday 00:00",
+        _ => text,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_day_without_a_time_starts_at_midnight() {
+        assert_eq!(from_midnight(" Today"), "today 00:00");
+        assert_eq!(from_midnight("yesterday"), "yesterday 00:00");
+        for text in ["now", "yesterday 14:00", "1 day ago"] {
+            assert_eq!(from_midnight(text), text);
+        }
+    }
 
     #[test]
     fn a_period_includes_its_start_and_excludes_its_end() {

@@ -155,7 +155,7 @@ async fn fetch(cluster: &Cluster, request: v1::PreviewRetentionRequest) -> Resul
 
 fn describe(preview: &v1::PreviewRetentionResponse) -> String {
     let mut lines = vec![format!(
-        "Retention changes for {}, and then deletes {}.",
+        "Retention changes for {}. The new rules delete {}.",
         count_of(preview.affected_sources, "source"),
         amount(preview.snapshots, preview.journal_files, preview.freed_bytes)
     )];
@@ -229,7 +229,7 @@ mod tests {
         };
         assert_eq!(
             describe(&preview),
-            "Retention changes for 2 sources, and then deletes nothing that is stored now."
+            "Retention changes for 2 sources. The new rules delete nothing that is stored now."
         );
         preview.sources.push(v1::SourceDeletions {
             source: "db1/main".into(),
