@@ -190,8 +190,9 @@ pub fn check_replaceable(client: &Client, name: &str) -> Result<bool> {
         return Ok(false);
     };
     let refuse = |reason: &str| {
-        let text =
-            format!("database {name:?} {reason}, so it is not replaced; choose another name, or drop it");
+        let text = format!(
+            "database {name:?} {reason}, so it is not replaced; check the server, or choose another name"
+        );
         Err(DumpError::conflict(text))
     };
     let is_empty = "SELECT to_json(NOT EXISTS (SELECT FROM pg_class WHERE oid >= 16384) \

@@ -69,6 +69,10 @@ CREATE FUNCTION holdfast_mask.sentence(value text) RETURNS text LANGUAGE sql STA
         || holdfast_mask.pick(holdfast_mask.words(), '2', value) || ' '
         || holdfast_mask.pick(holdfast_mask.words(), '3', value) || '.' $$;
 
+-- The text of a value such as a regclass, with its schema. pg_restore loads rows with an empty search path.
+CREATE FUNCTION holdfast_mask.qualified(value anyelement) RETURNS text LANGUAGE sql STABLE SET search_path = '' AS $$
+    SELECT value::text $$;
+
 -- Runs a query that reads no rows. Returns its error, an empty string if it returns false, and otherwise null.
 CREATE FUNCTION holdfast_mask.probe(query text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE

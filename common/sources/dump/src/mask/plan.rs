@@ -36,7 +36,7 @@ impl Problems {
         if self.0.len() > LISTED_MAX {
             texts.push(format!("and {} more", self.0.len() - LISTED_MAX));
         }
-        let text = format!("nothing was copied; correct {}: {}", rules.file, texts.join("; "));
+        let text = format!("nothing was copied: {}; correct {}", texts.join("; "), rules.file);
         Err(DumpError::invalid(text))
     }
 }
@@ -114,7 +114,11 @@ impl Plan {
                 problem: format!("the rule of {subject} fails"),
                 query: format!("SELECT length(ROW({value})::text) > 0 FROM {input}"),
             }));
-            items.push(format!("{value} AS {name}"));
+            items.push(if column.names_objects {
+                format!("holdfast_mask.qualified({value}) AS {name}")
+            } else {
+                format!("{value} AS {name}")
+            });
         }
         let filter = if rules.is_omitted {
             "LIMIT 0"
@@ -289,6 +293,10 @@ fn expression(rule: &Rule, column: &Column) -> String {
     let value = match (rule, rule.function()) {
         (Rule::Keep, _) => return name,
         (Rule::Replace(value), _) => literal(value),
+        // A cast to the column's type would truncate a long result, which the load must refuse.
+        (Rule::Sql(sql), _) if column.is_text() && column.len_max.is_some() => {
+            return format!("CAST(({sql}\n) AS text)");
+        }
         // The line break ends a comment.
         (Rule::Sql(sql), _) => format!("({sql}\n)"),
         (_, Some(function)) => match column.class {

@@ -64,6 +64,8 @@ pub(super) struct Column {
     pub has_one_null: bool,
     pub has_sequence: bool,
     pub is_partition_key: bool,
+    /// Whether its type is one such as `regclass`, whose text depends on the search path, or an array of one.
+    pub names_objects: bool,
 }
 
 impl Column {

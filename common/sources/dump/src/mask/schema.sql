@@ -30,6 +30,7 @@ SELECT coalesce(json_agg(json_build_object(
                 WHEN base.typcategory IN ('B', 'D', 'E', 'N', 'T') THEN 'scalar'
                 ELSE 'other' END,
             'len_max', information_schema._pg_char_max_length(base.oid, base.typmod),
+            'names_objects', base.oid < 16384 AND base.typname ~ '^_?reg',
             'is_required', base.is_required,
             'is_generated', attgenerated <> '',
             'is_unique', keys.attnum IS NOT NULL,

@@ -93,7 +93,11 @@ fn partitions_inherit_rules_and_generated_columns_are_not_read() {
 fn missing_and_wrong_rules_are_refused_with_their_lines() {
     let (born, email) = (r#"born = { replace = "2000-01-01" }"#, r#"email = "email""#);
     for (old, new, expected) in [
-        (born, "", "column public.users.born has no rule"),
+        (
+            born,
+            "",
+            "copied: column public.users.born has no rule; correct rules.toml",
+        ),
         (
             "[public.orders]",
             "[public.order]",
@@ -150,6 +154,27 @@ fn missing_and_wrong_rules_are_refused_with_their_lines() {
         let error = plan(&RULES.replace(old, new)).err().unwrap_or_default();
         assert!(error.contains(expected), "{new}: {error}");
     }
+}
+
+#[test]
+fn names_of_objects_are_copied_with_their_schema() {
+    let mut tables = schema();
+    tables[0].columns[0].names_objects = true;
+    let rules = Rules::parse("rules.toml", RULES).unwrap();
+    let plan = Plan::new(&rules, &tables, None).unwrap();
+    assert!(plan.tables[0].query.contains(r#"holdfast_mask.qualified("id")"#));
+}
+
+#[test]
+fn the_result_of_an_expression_is_not_truncated() {
+    let mut tables = schema();
+    tables.truncate(1);
+    tables[0].columns[1].type_name = "character varying(5)".into();
+    tables[0].columns[1].len_max = Some(5);
+    let text = "[public.users]\nid = 'keep'\nborn = 'keep'\nemail = { sql = 'md5(email)' }";
+    let rules = Rules::parse("rules.toml", text).unwrap();
+    let plan = Plan::new(&rules, &tables, None).unwrap();
+    assert!(plan.tables[0].query.contains("CAST((md5(email)\n) AS text)"));
 }
 
 #[test]
