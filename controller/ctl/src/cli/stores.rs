@@ -41,7 +41,7 @@ pub(crate) enum StoreCommand {
     /// Show how much of a store each source uses, and what deleting its data would free.
     ///
     /// Sizes are stored bytes, after deduplication and compression. Data that several sources use is counted for the one
-    /// that stored it first. This reads the tree of every snapshot, and takes about as long as `gc --dry-run`.
+    /// that has retained it longest. This reads the tree of every snapshot, and takes about as long as `gc --dry-run`.
     Usage {
         /// Name of a secondary store [default: the primary store].
         name: Option<Name>,

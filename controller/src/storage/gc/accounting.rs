@@ -27,7 +27,7 @@ const RECENT_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Replaces the number of a chunk's root once a second source has reached the chunk.
 const SHARED: u32 = u32::MAX;
 
-/// The stored bytes of a source. Data that several sources use is counted for the one that stored it first.
+/// The stored bytes of a source. Data that several sources use is counted for the one that has retained it longest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SourceUsage {
     pub snapshot_bytes: u64,
