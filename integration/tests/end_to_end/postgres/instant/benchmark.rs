@@ -27,7 +27,7 @@ const HISTORY_ROWS: &str = "SELECT count(*) FROM pgbench_history";
 /// How long a recovery or a fetch may take.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// The beginning of a load, whose throughput is reported separately.
-const FIRST_PERIOD: Duration = Duration::from_secs(5);
+const FIRST_PERIOD: Duration = Duration::from_secs(15);
 /// How long the normal throughput is measured.
 const NORMAL_PERIOD: Duration = Duration::from_secs(30);
 /// Interval between the samples of a load.
@@ -69,14 +69,11 @@ fn benchmark_instant_restore_against_pgbackrest() {
         let scratch = scratch_space_of_table_restore(&bench.setup);
         let (size, rows) = bench.lose_server();
         let (mut own, mut other) = (Vec::new(), Vec::new());
-        for round in 0..rounds() {
-            own.push(bench.restore_instantly(rows, |restored| {
-                if round == 0 {
-                    report_load(restored);
-                }
-            }));
+        for _ in 0..rounds() {
+            own.push(bench.restore_instantly(rows));
             other.push(bench.restore_with_peer(rows, &[]));
         }
+        println!("seconds in each round: {own:.2?}, pgBackRest {other:.2?}");
         let (own, other) = (median(own), median(other));
         println!(
             "{size:.1} GB: first query after {own:.2} s, pgBackRest {other:.2} s, ratio {:.1}; table restore {scratch} MB \
@@ -120,12 +117,15 @@ fn benchmark_instant_restore_after_wal() {
 
     let (mut own, mut from_full, mut from_increment) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds() {
-        own.push(bench.restore_instantly(rows, |_| {}));
+        own.push(bench.restore_instantly(rows));
         from_full.push(bench.restore_with_peer(rows, &[full.as_str()]));
         if increments > 0 {
             from_increment.push(bench.restore_with_peer(rows, &[]));
         }
     }
+    println!(
+        "seconds in each round: {own:.2?}, pgBackRest {from_full:.2?}, with increments {from_increment:.2?}"
+    );
     let own = median(own);
     println!("{size:.1} GB, {total} MB of WAL, {increments} increments: first query after {own:.2} s");
     for (backups, seconds) in [("one backup", from_full), ("the same increments", from_increment)] {
@@ -211,11 +211,12 @@ impl Bench {
         (size, rows)
     }
 
-    fn restore_instantly(&self, rows: i64, then: impl FnOnce(&Restored)) -> f64 {
+    /// Returns the seconds until the first query, and reports the throughput after it.
+    fn restore_instantly(&self, rows: i64) -> f64 {
         let restore = |restored: &Restored| {
             let _ = Output::of(restored.restore_command(&self.setup.cluster, &["restore", SOURCE], "")).ok();
         };
-        self.time_first_query(rows, restore, then)
+        self.time_first_query(rows, restore, report_load)
     }
 
     fn restore_with_peer(&self, rows: i64, options: &[&str]) -> f64 {
