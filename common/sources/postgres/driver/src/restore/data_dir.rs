@@ -31,6 +31,8 @@ pub struct DataDir {
     dir: OwnedFd,
     owner: RunAs,
     path: PathBuf,
+    /// The directory of the server's log, if this directory is below a mount.
+    separate_log_dir: Option<Box<Self>>,
 }
 
 impl DataDir {
@@ -44,7 +46,36 @@ impl DataDir {
             dir,
             owner,
             path: path.to_owned(),
+            separate_log_dir: None,
         })
+    }
+
+    /// Opens `dir`, the directory below the mount at `path`, for reading.
+    ///
+    /// A process that is killed during a request to its own mount waits forever for the reply, so it must read from
+    /// below. A file is current there only once its writer has closed it, so the server must log to `log_dir`, outside
+    /// the mount.
+    pub(super) fn below_mount(dir: std::os::fd::BorrowedFd<'_>, path: &Path, log_dir: &Path) -> Result<Self> {
+        let stat = fs::fstat(dir).map_err(|errno| io_error("inspect", path)(errno.into()))?;
+        Ok(Self {
+            dir: dir.try_clone_to_owned().map_err(io_error("open", path))?,
+            owner: RunAs::owner_of(&stat),
+            path: path.to_owned(),
+            separate_log_dir: Some(Box::new(Self::open(log_dir)?)),
+        })
+    }
+
+    pub(super) fn is_below_mount(&self) -> bool {
+        self.separate_log_dir.is_some()
+    }
+
+    /// The directory that receives the server's output.
+    pub(super) fn log_dir(&self) -> &Self {
+        self.separate_log_dir.as_deref().unwrap_or(self)
+    }
+
+    pub(super) fn path_of(&self, name: &str) -> PathBuf {
+        self.path.join(name)
     }
 
     /// Opens `pg_wal`, the only entry that may be a symlink. As in the data directory, only files of the data
@@ -57,6 +88,7 @@ impl DataDir {
             dir,
             owner: self.owner,
             path,
+            separate_log_dir: None,
         })
     }
 
@@ -80,10 +112,11 @@ impl DataDir {
         self.dir.as_fd()
     }
 
-    /// Whether it is on a FUSE mount, like that of an instant restore.
+    /// Whether a server uses it through a FUSE mount, like that of an instant restore.
     pub(super) fn is_mounted(&self) -> bool {
-        rustix::fs::fstatfs(&self.dir)
-            .is_ok_and(|stats| stats.f_type == holdfast_restore::fuse::FUSE_SUPER_MAGIC)
+        self.is_below_mount()
+            || rustix::fs::fstatfs(&self.dir)
+                .is_ok_and(|stats| stats.f_type == holdfast_restore::fuse::FUSE_SUPER_MAGIC)
     }
 
     /// Lists the names in a subdirectory.

@@ -12,7 +12,7 @@ pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
 
-use super::{DataDir, plan::owner_view::OwnerView, wal::replay_end};
+use super::{DataDir, instant::state::CONTROL_NAME, plan::owner_view::OwnerView, wal::replay_end};
 use crate::restore::error::{PostgresError, program_dirs::package_bin_dirs};
 use holdfast_core::{fault::denied, limits::PG_HISTORY_MAX};
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
@@ -136,7 +136,11 @@ impl Drop for Starting {
 
 impl Starting {
     pub(super) fn begin(start: &Start) -> Result<Self> {
-        let dir = DataDir::open(&start.dir)?;
+        Self::begin_in(start, DataDir::open(&start.dir)?)
+    }
+
+    /// Launches the server, and reads its files through `dir`.
+    fn begin_in(start: &Start, dir: DataDir) -> Result<Self> {
         if start.for_others {
             dir.refuse_replaceable()?;
         }
@@ -152,7 +156,7 @@ impl Starting {
             process::wait_until_reaped(pid);
         }
         let logs = StartLog::before_start(&dir);
-        let pg_ctl = launch(start, &dir, &bin, &start.dir.join(LOG))?;
+        let pg_ctl = launch(start, &dir, &bin, &dir.log_dir().path_of(LOG))?;
         Ok(Self {
             start: start.clone(),
             dir,
@@ -182,7 +186,7 @@ impl Starting {
     pub fn wait(mut self, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<Started> {
         let (start, dir, bin) = (&self.start, &self.dir, &self.bin);
         let (logs, pg_ctl) = (&mut self.logs, &mut self.pg_ctl);
-        let log = start.dir.join(LOG);
+        let log = dir.log_dir().path_of(LOG);
         let mut has_pg_ctl_failed = false;
         loop {
             let control = control_file(dir)?;
@@ -361,8 +365,11 @@ fn parse_state(text: &str) -> PidFileState {
 fn control_file(dir: &DataDir) -> Result<ControlFile> {
     let mut attempts_left = CONTROL_READ_ATTEMPTS;
     loop {
-        let bytes = dir.read(CONTROL_FILE, CONTROL_FILE_LEN + 1)?.unwrap_or_default();
-        match ControlFile::decode(&bytes) {
+        let mut bytes = dir.read(CONTROL_FILE, CONTROL_FILE_LEN + 1)?;
+        if bytes.is_none() && dir.is_below_mount() {
+            bytes = dir.read(&format!("global/{CONTROL_NAME}"), CONTROL_FILE_LEN + 1)?;
+        }
+        match ControlFile::decode(&bytes.unwrap_or_default()) {
             Ok(control) => return Ok(control),
             Err(_) if attempts_left > 1 => attempts_left -= 1,
             Err(source) => {
@@ -436,7 +443,7 @@ fn pg_ctl_stderr(pg_ctl: &mut Child) -> String {
 
 /// The error for a server that exited during its start, with the end of its log.
 fn start_failure(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) -> RestoreError {
-    let has_log = start.dir.join(LOG).symlink_metadata().is_ok();
+    let has_log = dir.log_dir().path_of(LOG).symlink_metadata().is_ok();
     if !has_log && !OwnerView::of(dir.owner()).can_write_in(&start.dir) {
         return RestoreError::Fault(denied(format!(
             "the restored server did not start, because the owner of its data cannot enter or write to {}; restore to \
@@ -448,7 +455,7 @@ fn start_failure(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) ->
         let output = logs
             .printed(dir)
             .unwrap_or_else(|error| format!("(its log cannot be read: {error})"));
-        (start.dir.join(LOG), output)
+        (dir.log_dir().path_of(LOG), output)
     });
     let output = if output.is_empty() { stderr } else { &output }.trim();
     PostgresError::NotRecovered {

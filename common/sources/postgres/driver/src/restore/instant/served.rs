@@ -171,7 +171,7 @@ impl Served {
     }
 
     /// The data directory below its mount.
-    fn data_dir(&self) -> BorrowedFd<'_> {
+    pub(crate) fn data_dir(&self) -> BorrowedFd<'_> {
         self.overlays[0].root.as_fd()
     }
 

@@ -4,12 +4,12 @@
 //! It is isolated: it has no address, no archiving, no replication, and where possible no network. It never contacts an
 //! agent, so its timeline exists only in its directory.
 
-use super::{preload, running, scratch_settings};
+use super::{Starting, preload, running, scratch_settings};
 use crate::restore::{
     Backup, DataDir, Network, PostgresReport, RecoverTo, Request, ServerState, Start, Until, apply,
     error::PostgresError,
     instant::{Deferral, served::Served},
-    programs, start,
+    programs,
     wal::directory,
 };
 use holdfast_core::{ErrorKind, HasKind as _, limits::PG_SETTINGS_MAX, shell};
@@ -23,10 +23,7 @@ use holdfast_restore::{
 use std::{
     ffi::OsString,
     fs::{self, Permissions},
-    os::{
-        fd::AsFd as _,
-        unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
-    },
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
     path::{Path, PathBuf},
     sync::atomic::Ordering,
 };
@@ -200,10 +197,6 @@ impl ScratchServer {
             );
         }
         let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
-        if let Deferral::OnDemand = deferral {
-            scratch.move_wal_out()?;
-            scratch.served = Some(Served::mount(&request.dir, &job.snapshot)?);
-        }
         // A hot standby needs as many worker processes as the original, so it cannot keep the workers of preloaded
         // libraries from starting.
         let pauses = stop.is_some() && !preload::is_needed_for_tables(&extensions);
@@ -223,6 +216,10 @@ impl ScratchServer {
         scratch.configure(manifest.version, manifest.wal_segment_size, limits, extensions)?;
         if let Some(stop) = stop {
             scratch.set_target(stop, until)?;
+        }
+        if let Deferral::OnDemand = deferral {
+            scratch.move_wal_out()?;
+            scratch.served = Some(Served::mount(&request.dir, &job.snapshot)?);
         }
         let started = scratch.start(job, manifest.version, until);
         scratch.is_paused = started.map_err(|error| scratch.explain(error))? == ServerState::Reading;
@@ -256,10 +253,8 @@ impl ScratchServer {
 
     /// Restarts a paused server, which replays up to a later stop.
     pub fn advance(&mut self, job: &RestoreJob<'_>, major: u32, stop: Stop) -> Result<()> {
-        let dir = self.data_dir();
-        let handle = fs::File::open(&dir).map_err(io_error("open", &dir))?;
         // A clean shutdown makes a restartpoint, so only the WAL since the last checkpoint is replayed again.
-        running::stop(handle.as_fd(), &dir, major)?;
+        running::stop(self.open_for_reading()?.fd(), &self.data_dir(), major)?;
         self.set_target(stop, Until::Paused)?;
         let started = self.start(job, major, Until::Paused);
         self.is_paused = started.map_err(|error| self.explain(error))? == ServerState::Reading;
@@ -327,6 +322,14 @@ impl ScratchServer {
 
     pub(crate) fn open_data_dir(&self) -> Result<DataDir> {
         Ok(DataDir::open(&self.own_path.join(DATA_DIR))?.shown_as(self.data_dir()))
+    }
+
+    /// Opens the data directory so that reading it sends no request to this process's own mount.
+    fn open_for_reading(&self) -> Result<DataDir> {
+        match &self.served {
+            Some(served) => DataDir::below_mount(served.data_dir(), &self.data_dir(), &self.socket_dir()),
+            None => DataDir::open(&self.data_dir()),
+        }
     }
 
     /// The restore of a backup into this server's directory, with its tablespaces. The caller checks the free space, and
@@ -451,9 +454,11 @@ impl ScratchServer {
 
     /// Starts the configured server, and waits until it has paused or accepts writes.
     fn start(&self, job: &RestoreJob<'_>, major: u32, until: Until) -> Result<ServerState> {
-        let network = self.open_data_dir()?.owner().strictest_network();
-        let request = self.start_request(major, network, until);
-        let error = match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
+        let data = self.open_for_reading()?;
+        let request = self.start_request(major, data.owner().strictest_network(), until);
+        let outcome = Starting::begin_in(&request, data)
+            .and_then(|starting| starting.wait(|_| !job.options.cancel.load(Ordering::Relaxed)));
+        let error = match outcome {
             Ok(started) => return Ok(started.state),
             Err(error) => error,
         };

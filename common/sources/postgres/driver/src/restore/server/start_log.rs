@@ -9,7 +9,7 @@ use std::{
     time::SystemTime,
 };
 
-/// The file in the data directory that receives the server's output.
+/// The file in [`DataDir::log_dir`] that receives the server's output.
 pub(super) const LOG: &str = "holdfast-start.log";
 /// The file that lists the logging collector's current log files.
 const CURRENT_LOGFILES: &str = "current_logfiles";
@@ -35,7 +35,7 @@ pub(super) struct StartLog {
 impl StartLog {
     pub(super) fn before_start(dir: &DataDir) -> Self {
         Self {
-            initial_len: file_metadata(dir, LOG).map_or(0, |metadata| metadata.len()),
+            initial_len: file_metadata(dir.log_dir(), LOG).map_or(0, |metadata| metadata.len()),
             searched: 0,
             initial_collector_start: collector_start_time(dir),
         }
@@ -43,6 +43,7 @@ impl StartLog {
 
     /// Whether the server has logged since its start that it paused at its target.
     pub(super) fn has_paused(&mut self, dir: &DataDir) -> Result<bool> {
+        let dir = dir.log_dir();
         let Some(mut file) = dir.file(LOG)? else {
             return Ok(false);
         };
@@ -61,6 +62,7 @@ impl StartLog {
 
     /// The end of the server's output in `LOG` since the start.
     pub(super) fn printed(&self, dir: &DataDir) -> Result<String> {
+        let dir = dir.log_dir();
         let added_len = file_metadata(dir, LOG)
             .map_or(0, |metadata| metadata.len())
             .saturating_sub(self.initial_len);
@@ -125,6 +127,17 @@ mod tests {
             "LOG: starting PostgreSQL 15\nFATAL: new"
         );
         assert_eq!(StartLog::before_start(dir).collected(dir, path), None);
+    }
+
+    #[test]
+    fn the_log_of_a_mounted_directory_is_outside_the_mount() {
+        let [data, logs] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let below = DataDir::open(data.path()).unwrap();
+        let dir = &DataDir::below_mount(below.fd(), &data.path().join("absent"), logs.path()).unwrap();
+        let mut log = StartLog::before_start(dir);
+        std::fs::write(logs.path().join(LOG), PAUSE_MESSAGE).unwrap();
+        assert!(dir.is_mounted() && log.has_paused(dir).unwrap());
+        assert_eq!(log.printed(dir).unwrap(), PAUSE_MESSAGE);
     }
 
     #[test]
