@@ -18,10 +18,15 @@ impl Archive<'_> {
         let jobs = self.jobs;
         thread::scope(|scope| {
             let start = |job: usize| {
+                // The names pass through `psql` without conversion, because they may have no form in UTF-8.
                 let script = format!(
-                    "SELECT coalesce('ANALYZE ' || string_agg(name, ', '), '') AS statement FROM ({RELATIONS}) r
+                    "SET client_encoding = 'SQL_ASCII';
+                     SELECT coalesce('ANALYZE ' || string_agg(name, ', '), '') AS statement FROM ({RELATIONS}) r
                      WHERE number % {jobs} = {job} \\gset
-                     SELECT set_config('search_path', {path}, false); :statement;"
+                     SET client_encoding = 'UTF8';
+                     SELECT FROM set_config('search_path', {path}, false);
+                     SET client_encoding = 'SQL_ASCII';
+                     :statement;"
                 );
                 scope.spawn(move || client.execute(&script))
             };
