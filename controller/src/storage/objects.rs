@@ -24,8 +24,9 @@ use holdfast_store::{Area, Listed, ObjectKind, ObjectName, ReadMode, Store, Stor
 use std::{
     collections::{HashMap, HashSet},
     hash::{BuildHasher as _, RandomState},
+    sync::{Arc, Weak},
 };
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// The packs and roots of a store, with their lengths.
 pub(crate) type Inventory = HashMap<ObjectKind, u64>;
@@ -345,13 +346,23 @@ fn matching<T: Into<Object>>(filter: impl Fn(&Object) -> bool) -> impl Fn(T) -> 
     }
 }
 
-/// Striped locks that let only one task at a time work on an object.
+/// In-memory locks that let only one task at a time work on an object.
 #[derive(Default)]
-pub(crate) struct Locks([Mutex<()>; 32]);
+pub(crate) struct Locks(parking_lot::Mutex<HashMap<ObjectKind, Weak<Mutex<()>>>>);
 
 impl Locks {
-    pub async fn lock(&self, object: &Object) -> MutexGuard<'_, ()> {
-        self.0[usize::from(object.hash[0]) % self.0.len()].lock().await
+    pub async fn lock(&self, object: &Object) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.0.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks
+                .get(&object.kind)
+                .and_then(Weak::upgrade)
+                .unwrap_or_default();
+            locks.insert(object.kind, Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
     }
 }
 

@@ -29,10 +29,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{
-    sync::{Notify, OwnedMutexGuard},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 
 /// A store that does not open within this time is considered offline.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,7 +49,7 @@ pub(super) struct Replica {
     settings_keys: Arc<SettingsKeys>,
     pub state: Mutex<ReplicaState>,
     /// The in-memory locks of the objects that are being copied. Unrelated to a bucket's object locks.
-    copying: Mutex<HashMap<ObjectKind, Weak<tokio::sync::Mutex<()>>>>,
+    pub copying: objects::Locks,
     /// Limits the concurrent copies to this store.
     pub transfers: TransferLimit,
     /// Signalled when a [`Reservation`] ends.
@@ -268,7 +265,7 @@ impl Replica {
                 damaged,
                 ..ReplicaState::default()
             }),
-            copying: Mutex::default(),
+            copying: objects::Locks::default(),
             transfers: TransferLimit::new(TRANSFERS_MIN..=transfers_max, TRANSFER_BYTES_MAX),
             unreserved: Notify::new(),
             maintenance: Arc::default(),
@@ -306,18 +303,6 @@ impl Replica {
             .inventory
             .as_ref()
             .is_some_and(|all| object.is_in(all))
-    }
-
-    /// Waits until no other task is copying the object to this store.
-    pub async fn lock_object(&self, kind: ObjectKind) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut copying = self.copying.lock();
-            copying.retain(|_, lock| lock.strong_count() > 0);
-            let lock = copying.get(&kind).and_then(Weak::upgrade).unwrap_or_default();
-            copying.insert(kind, Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
     }
 
     /// Reserves `len` bytes of the store's `capacity`. Fails only once the running writes have ended, so that the error

@@ -286,7 +286,7 @@ impl<'a> Transfer<'a> {
             return Ok(Turn::Settled(Copied::Unrepaired));
         }
         self.pace(object.len).await?;
-        let guard = self.replica.lock_object(object.kind).await;
+        let guard = self.replica.copying.lock(&object).await;
         if self.replica.has(&object) {
             return Ok(Turn::Settled(Copied::Stored));
         }
