@@ -17,7 +17,7 @@ use std::{
 const BLOCK_START_LEN: usize = 1 + INTEGER_LEN;
 
 /// Passes an archive on unchanged, and records the offsets of its blocks.
-pub(crate) struct Indexed<R> {
+pub struct Indexed<R> {
     reader: Reader<R>,
     /// How much of the parsed header or entry has been passed on.
     passed: usize,
@@ -234,6 +234,30 @@ mod tests {
         let archive = [start, rows, objects, block(4, &[])].concat();
         for step in [1, 7, archive.len()] {
             assert_eq!(index(&archive, step), expected);
+        }
+    }
+
+    #[test]
+    fn truncated_and_altered_archives_are_passed_on_in_bounded_memory() {
+        const BUFFER_MAX: usize = 64 << 10;
+        let start = contents(&[Object::new(1, "TABLE", "t", &[]), Object::rows(2, "t", 1)]);
+        let objects = [vec![BLOCK_LARGE_OBJECTS], integer(3), integer(70), text("large")].concat();
+        let archive = [start, block(2, &["a\n", "bc\n"]), objects, integer(0).repeat(2)].concat();
+        let mut state = 110_u32;
+        for at in 0..archive.len() {
+            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            let altered = [0, 1, 0x3f, 0xff, state.to_be_bytes()[0]].map(|byte| {
+                let mut altered = archive.clone();
+                altered[at] = byte;
+                altered
+            });
+            for input in altered.iter().map(Vec::as_slice).chain([&archive[..at]]) {
+                assert_eq!(index(input, 3), index(input, archive.len()));
+                let mut indexed = Indexed::new(input);
+                io::copy(&mut indexed, &mut io::sink()).unwrap();
+                assert!(indexed.reader.bytes.capacity() <= BUFFER_MAX);
+                assert!(indexed.into_offsets().len() <= input.len() / BLOCK_START_LEN);
+            }
         }
     }
 
