@@ -46,8 +46,8 @@ pub const NODE_BYTES_AHEAD: usize = 16 * MIB;
 pub const OPENED_BYTES_AHEAD: usize = 8 * MIB;
 /// Maximum number of snapshots whose differences are fetched together in a series of comparisons.
 pub const SNAPSHOTS_AHEAD: usize = 2 * NODES_PER_FETCH;
-/// Maximum size of the entries and the content by which a walk runs ahead of an archive. The console writes up to eight
-/// archives at once.
+/// Maximum size of the entries and the content by which a walk runs ahead of an archive, and of the blobs that it keeps
+/// for a later file. The console writes up to two archives at once.
 pub const ARCHIVE_BYTES_AHEAD: usize = 8 * MIB;
 /// Maximum number of range entries that are fetched ahead of a reader of a stream.
 pub const ENTRIES_AHEAD: usize = 32;

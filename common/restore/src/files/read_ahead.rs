@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     BlobOpener, RestoreError, Result,
-    bounds::{BATCH_BYTES, BATCH_FILES, GROUP_BYTES, STEP_BYTES_AHEAD},
+    bounds::{BATCH_BYTES, BATCH_FILES, GROUP_BYTES, REPEATED_BYTES, STEP_BYTES_AHEAD},
     read::{
         ahead::{BlobsAhead, heap_len},
         walk::{self, Visitor},
@@ -44,7 +44,7 @@ pub(super) fn walk(
         open_dirs_max: dir.target.open_dirs_max,
         dispatcher,
         opener: opener.reader().opener()?,
-        blobs: BlobsAhead::new(opener.reader(), GROUP_BYTES),
+        blobs: BlobsAhead::new(opener.reader(), GROUP_BYTES, REPEATED_BYTES),
         steps: VecDeque::new(),
         step_bytes: 0,
         walked_dirs: Rc::default(),

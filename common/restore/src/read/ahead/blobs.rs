@@ -6,7 +6,7 @@
 use super::Fetch;
 use crate::{
     ChunkReader, Fetched, RestoreError, Result,
-    bounds::{BLOB_OVERHEAD, GROUPS_IN_FLIGHT, REPEATED_BYTES},
+    bounds::{BLOB_OVERHEAD, GROUPS_IN_FLIGHT},
 };
 use bytes::Bytes;
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
@@ -34,6 +34,7 @@ pub(crate) struct BlobsAhead {
     received: usize,
     /// The size of the blobs that are kept for another use.
     repeated_bytes: usize,
+    repeated_bytes_max: usize,
 }
 
 type GroupFetch = Fetch<Vec<Option<Fetched>>>;
@@ -55,8 +56,9 @@ struct Planned {
 }
 
 impl BlobsAhead {
-    pub(crate) fn new(reader: &ChunkReader, group_bytes: usize) -> Self {
+    pub(crate) fn new(reader: &ChunkReader, group_bytes: usize, repeated_bytes_max: usize) -> Self {
         Self {
+            repeated_bytes_max,
             reader: reader.clone(),
             group_bytes,
             chunks: HashMap::new(),
@@ -144,7 +146,7 @@ impl BlobsAhead {
                 self.repeated_bytes -= entry.remove().kept_len;
             } else if planned.kept_len == 0
                 && let Some((blob, pack)) = planned.blob.take().map(|blob| *blob)
-                && self.repeated_bytes + blob.len() <= REPEATED_BYTES
+                && self.repeated_bytes + blob.len() <= self.repeated_bytes_max
             {
                 self.repeated_bytes += blob.len();
                 planned.kept_len = blob.len();

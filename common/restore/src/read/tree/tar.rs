@@ -103,7 +103,11 @@ impl Snapshot {
         }
         let mut archive = Archive {
             opener: self.reader.opener()?,
-            blobs: BlobsAhead::new(&self.reader, ARCHIVE_BYTES_AHEAD / GROUPS_IN_FLIGHT),
+            blobs: BlobsAhead::new(
+                &self.reader,
+                ARCHIVE_BYTES_AHEAD / GROUPS_IN_FLIGHT,
+                ARCHIVE_BYTES_AHEAD,
+            ),
             queue: VecDeque::new(),
             queued_bytes: 0,
             raw: Vec::new(),

@@ -31,13 +31,15 @@ const PIECE_LEN: usize = 256 * 1024;
 const PIECES_QUEUED: usize = 4;
 /// Maximum number of concurrent downloads. Each holds a thread and a region of the file.
 const DOWNLOADS_MAX: usize = 8;
+/// An archive counts as this many downloads. With the nodes and the content that it reads ahead, it can take 100 MiB.
+const ARCHIVE_WEIGHT: u32 = 4;
 static DOWNLOADS: Semaphore = Semaphore::const_new(DOWNLOADS_MAX);
 
 /// How long a response waits for its first piece, so that an early failure becomes an error page.
 const FIRST_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply {
-    let (snapshot, permit) = open(&page, &location).await?;
+    let (snapshot, permit) = open(&page, &location, 1).await?;
     let path = location.path();
     let EntryKind::File { size, .. } = snapshot.lookup(&path).await?.entry.kind else {
         let refusal = invalid(format!("{} is not a regular file.", shown(&path)));
@@ -56,7 +58,7 @@ pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply 
 }
 
 pub(super) async fn directory(page: Page, Query(location): Query<Location>) -> Reply {
-    let (snapshot, permit) = open(&page, &location).await?;
+    let (snapshot, permit) = open(&page, &location, ARCHIVE_WEIGHT).await?;
     let (path, root) = (location.path(), &snapshot.root().clear);
     let mut name = names(&path)
         .pop()
@@ -81,9 +83,13 @@ pub(super) async fn directory(page: Page, Query(location): Query<Location>) -> R
     respond(name, None, write).await
 }
 
-async fn open(page: &Page, location: &Location) -> Result<(Snapshot, SemaphorePermit<'static>), Fault> {
-    let permit = DOWNLOADS.try_acquire().map_err(|_| {
-        conflict(format!("{DOWNLOADS_MAX} downloads are already running."))
+async fn open(
+    page: &Page,
+    location: &Location,
+    weight: u32,
+) -> Result<(Snapshot, SemaphorePermit<'static>), Fault> {
+    let permit = DOWNLOADS.try_acquire_many(weight).map_err(|_| {
+        conflict("Too many downloads are already running.")
             .with_hint("Wait for one to finish, or cancel one in the browser.")
     })?;
     let cluster = page.cluster().for_request();
