@@ -248,6 +248,7 @@ mod tests {
         let restore = json!({"source": "db1/main", "agent": "db1", "into": "staging", "masked": true});
         let plan = plan(&json!({}), &json!([{"name": "copy", "restore": restore}])).unwrap();
         assert_eq!(plan.drill_tasks(), plan.tasks());
+        assert!(plan.is_masked_copy());
     }
 
     #[test]

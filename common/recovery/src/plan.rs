@@ -213,6 +213,11 @@ impl RecoveryPlan {
             .collect()
     }
 
+    /// Whether a drill of this plan only delivers a masked copy.
+    pub fn is_masked_copy(&self) -> bool {
+        matches!(&self.drill_tasks()[..], [task] if task.operation.is_masked_copy())
+    }
+
     /// The source whose backup a drill restores instead of running the named step.
     pub fn drill_source(&self, step_name: &str) -> Option<&SourceRef> {
         let entries = self.steps.iter();

@@ -165,6 +165,11 @@ impl Operation {
         matches!(self, Self::Restore(_) | Self::Promote(_))
     }
 
+    /// Whether the operation delivers a masked copy, which never takes the place of its source.
+    pub fn is_masked_copy(&self) -> bool {
+        matches!(self, Self::Restore(step) if step.masked)
+    }
+
     /// Describes the operation in one imperative line.
     pub fn describe(&self) -> String {
         match self {

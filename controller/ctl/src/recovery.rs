@@ -88,6 +88,8 @@ pub(crate) struct StepReport {
     pub(crate) snapshots: Vec<UsedSnapshot>,
     pub(crate) jobs: Vec<JobId>,
     pub(crate) progress: Vec<JobProgress>,
+    #[serde(skip)]
+    pub(crate) is_masked_copy: bool,
 }
 
 /// A snapshot that a restore step selected.
@@ -239,6 +241,7 @@ impl StepReport {
         Self {
             name: task.name.clone(),
             kind: operation.kind(),
+            is_masked_copy: operation.is_masked_copy(),
             agent: agents.join(","),
             description: operation.describe(),
             phase: step.phase,

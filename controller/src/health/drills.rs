@@ -11,6 +11,15 @@ pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Con
     for status in statuses {
         let name = &status.plan.name;
         let subject = format!("plan {name}");
+        let (noun, failed, overdue) = if status.plan.is_masked_copy() {
+            (
+                "masked copy",
+                kinds::masked_copy_failed(name),
+                kinds::masked_copy_overdue(name),
+            )
+        } else {
+            ("drill", kinds::drill_failed(name), kinds::drill_overdue(name))
+        };
         if let Some(reason) = status
             .plan
             .drill
@@ -36,11 +45,11 @@ pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Con
                 _ => "failed",
             };
             let reason = last.report.findings.first().map_or("", String::as_str);
-            let text = format!("the last drill {outcome}: {reason}");
+            let text = format!("the last {noun} {outcome}: {reason}");
             let concern = Concern {
                 since: last.started_at,
                 ..Concern::new(
-                    kinds::drill_failed(name),
+                    failed,
                     format!("drill {name} {}", last.report.verdict.as_str()),
                     &subject,
                     text,
@@ -53,19 +62,14 @@ pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Con
         if let Some(since) = status.overdue_at.filter(|_| status.is_overdue(now)) {
             let text = match &status.last {
                 Some(last) => format!(
-                    "the drill is overdue; the last completed drill started {} ago",
+                    "the {noun} is overdue; the last completed {noun} started {} ago",
                     format_duration(now.saturating_sub(last.started_at))
                 ),
-                None => "the drill is overdue; no drill has been completed".into(),
+                None => format!("the {noun} is overdue; no {noun} has been completed"),
             };
             let concern = Concern {
                 since,
-                ..Concern::new(
-                    kinds::drill_overdue(name),
-                    format!("drill {name} overdue"),
-                    &subject,
-                    text,
-                )
+                ..Concern::new(overdue, format!("drill {name} overdue"), &subject, text)
             };
             concerns.push(concern.broken().with_remedy(format!(
                 "see `holdfastctl plan runs {name}`, or run `holdfastctl plan drill {name}`"

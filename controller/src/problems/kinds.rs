@@ -315,6 +315,10 @@ kinds! {
         "correct `drill.schedule`, then run `holdfastctl apply -f FILE`";
     drill_overdue(plan): "No recent drill",
         "see `holdfastctl plan runs {plan}`, or run `holdfastctl plan drill {plan}`";
+    masked_copy_failed(plan): "Masked copy failed or has old data",
+        "see `holdfastctl plan report {plan}`, fix the cause, and run `holdfastctl plan drill {plan}`";
+    masked_copy_overdue(plan): "No recent masked copy",
+        "see `holdfastctl plan runs {plan}`, or run `holdfastctl plan drill {plan}`";
     standby_not_ready(): "Standby is not ready", "check the standby's server log and its section in agent.toml";
     standby_diverging(): "Two servers accept writes",
         "stop one of the two servers, because their data is diverging";

@@ -139,7 +139,7 @@ pub(super) fn limit_of(
     let replays_changes = match postgres_recovery {
         // The target `immediate` stops at the end of the backup.
         Some(recovery) => recovery.target != "immediate",
-        None => restore::stream::replays(work),
+        None => restore::stream::replays(work) || restore::masks_after_replay(work),
     };
     if !replays_changes {
         return Ok(None);

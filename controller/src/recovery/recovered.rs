@@ -141,7 +141,7 @@ fn targets(fleet: &dyn Fleet, run: &Run, step: &StepRun) -> Vec<RestoreStep> {
     let is_done = step.state == StepState::Succeeded || (step.state == StepState::Skipped && step.has_run);
     match &step.task.operation {
         _ if step.phase != Phase::Main || !is_done => Vec::new(),
-        Operation::Restore(restore) => restore.targets(),
+        Operation::Restore(restore) if !restore.masked => restore.targets(),
         Operation::Promote(promote) => vec![RestoreStep {
             source: promoted_source(fleet, &run.plan, &step.task.name, promote),
             agent: Some(promote.agent.clone()),

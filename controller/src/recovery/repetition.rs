@@ -44,6 +44,8 @@ fn overwriting_tasks(run: &Run) -> Vec<&Task> {
     for task in included.map(|step| &step.task) {
         match &task.operation {
             Operation::Command(_) => follows_command = true,
+            // It replaces only an earlier masked copy.
+            Operation::Restore(step) if step.masked => {}
             Operation::Restore(step) if follows_command || replaces(step) => tasks.push(task),
             Operation::Standby(_) if follows_command => tasks.push(task),
             _ => {}
@@ -76,6 +78,7 @@ fn first_repeated_task<'t>(tasks: &[&'t Task], earlier: &Run) -> Option<&'t Task
         earlier.steps.iter().any(|step| {
             step.state == StepState::Succeeded
                 && step.task.operation.recovers_data()
+                && !step.task.operation.is_masked_copy()
                 && (may_share_server(task)
                     || !step.task.operation.agents().is_disjoint(&task.operation.agents()))
                 && (earlier.state == RunState::Succeeded || step.task.name == task.name)

@@ -17,7 +17,7 @@ mod work;
 
 pub(crate) use choice::first_covering;
 pub(crate) use replay_limit::{ReplayLimit, replay_limit};
-pub(crate) use work::{accepts_suspect, drill_options};
+pub(crate) use work::{accepts_suspect, drill_options, masks_after_replay};
 
 use crate::{
     catalog::{
@@ -297,8 +297,13 @@ pub(crate) fn measure(
     job: &Job,
 ) -> Result<RecoveryPoint> {
     if let Some(until) = stream::replayed_until(job) {
+        // A physical backup may come from a standby that lags, so the time of its start proves nothing.
+        let is_physical = view
+            .snapshot(point.snapshot)?
+            .is_some_and(|snapshot| snapshot.wal.is_some());
+        let at = if is_physical { until } else { until.max(point.at) };
         return Ok(RecoveryPoint {
-            at: until.max(point.at).min(point.measured_from),
+            at: at.min(point.measured_from),
             ..point.clone()
         });
     }

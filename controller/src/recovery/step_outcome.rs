@@ -163,6 +163,9 @@ fn record_success(
         if jobs.iter().any(restore::is_unmeasured) {
             (step.recovery_point, step.loss_ms) = (None, None);
         }
+        if step.task.operation.is_masked_copy() {
+            return Ok(summary);
+        }
         let bytes = outcomes().fold(0_u64, |sum, outcome| sum.saturating_add(outcome.stats.bytes));
         return Ok(format!(
             "restored {} from {}",

@@ -272,6 +272,27 @@ fn postgres_replays_to_the_target_and_never_beyond_it() {
 }
 
 #[test]
+fn a_masked_copy_replays_wal_unless_it_stops_at_its_backup() {
+    let replays = |target: Option<&str>| {
+        let recovery = target.map(|target| crate::catalog::model::RecoverySpec {
+            target: target.into(),
+            value: String::new(),
+            timeline: "latest".into(),
+        });
+        masks_after_replay(&work::masked_copy(
+            &RestoreStep::default(),
+            SnapshotId::generate(),
+            recovery,
+            None,
+        ))
+    };
+    assert_eq!(
+        [Some("latest"), Some("immediate"), None].map(replays),
+        [true, false, false]
+    );
+}
+
+#[test]
 fn a_clock_that_is_ahead_does_not_hide_lost_commits() {
     let mut fixture = Fixture::new("postgres");
     let snapshot = fixture.base_backup(1, 1);

@@ -122,6 +122,16 @@ pub(super) fn masked_copy(
     })
 }
 
+/// Whether a job from [`masked_copy`] replays the WAL after a physical backup.
+pub(crate) fn masks_after_replay(work: &JobWork) -> bool {
+    let JobWork::RestoreSource(spec) = work else {
+        return false;
+    };
+    let options: Value = serde_json::from_str(&spec.options).unwrap_or_default();
+    let target = options["masked"]["recovery"]["target"].as_str();
+    target.is_some_and(|target| target != "immediate")
+}
+
 /// Applies the step's `timeline` to a recovery target.
 fn on_timeline(step: &RestoreStep, spec: RecoverySpec) -> RecoverySpec {
     match step.timeline {

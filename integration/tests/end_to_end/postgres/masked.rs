@@ -37,12 +37,7 @@ fn has_marker(path: &Path) -> bool {
     Output::of(grep).code == 0
 }
 
-/// Starts a staging server, and has the agent deliver the first copy to its database `staging`.
-fn deliver(cluster: &Cluster, base: &Path, rules: &Path) -> Server {
-    let mut staging = Server::init_small(base, "staging");
-    staging.configure(&format!("{NO_FSYNC}\nlog_statement = all\n"));
-    staging.start();
-    let into = format!("{} dbname=staging", staging.connection());
+fn allow_copy(cluster: &Cluster, rules: &Path, into: &str) -> Output {
     let mut allow = cluster.command(&cluster.binaries().agent());
     allow.args([
         "allow-masked-copy",
@@ -52,11 +47,20 @@ fn deliver(cluster: &Cluster, base: &Path, rules: &Path) -> Server {
         "--database",
         "shop",
         "--into",
-        &into,
+        into,
     ]);
     allow.arg("--rules").arg(rules);
     allow.arg("--config").arg(&cluster.agent(AGENT).config);
-    let _ = Output::of(allow).ok();
+    Output::of(allow)
+}
+
+/// Starts a staging server, and has the agent deliver the first copy to its database `staging`.
+fn deliver(cluster: &Cluster, base: &Path, rules: &Path) -> Server {
+    let mut staging = Server::init_small(base, "staging");
+    staging.configure(&format!("{NO_FSYNC}\nlog_statement = all\n"));
+    staging.start();
+    let into = format!("{} dbname=staging", staging.connection());
+    let _ = allow_copy(cluster, rules, &into).ok();
     // The schedule is yearly, so that no run begins during the test.
     let _ = cluster
         .ctl([
@@ -99,10 +103,12 @@ fn a_migration_stops_the_masked_copy_of_a_physical_backup_until_it_has_a_rule() 
     setup.archive_all();
     let _ = cluster.backup(SOURCE).ok();
     let drill = || cluster.ctl(["plan", "drill", "staging"]);
+    // As after a kill during the replacement.
+    staging.execute("ALTER DATABASE staging ALLOW_CONNECTIONS false");
     assert_reports(drill(), FAILURE, "column public.users.phone has no rule");
     assert_eq!(staging.query_in("staging", SHAPE), EXPECTED_SHAPE);
     let status = cluster.ctl(["status", "-o", "json"]).text();
-    assert!(status.contains("the last drill failed"), "{status}");
+    assert!(status.contains("the last masked copy failed"), "{status}");
 
     // The application's sessions do not prevent the replacement, and the pseudonyms remain the same.
     fs::write(&rules, RULES.replacen("id = ", "phone = \"phone\"\nid = ", 1)).unwrap();
@@ -175,6 +181,8 @@ fn a_masked_copy_of_a_dump_replaces_no_other_database() {
 
     let production = format!("{} dbname=shop", dumped.server.connection());
     assert_reports(dumped.mask(&production, &[]), CONFLICT, "is not a masked copy");
+    let allowed = allow_copy(&dumped.cluster, &dumped.rules, &production);
+    assert_reports(allowed, CONFLICT, "is not a masked copy");
 
     let into = staging.connection();
     let without_rules = ["--mask-key", "key", "--as", "copy", "--into", &into];
@@ -182,6 +190,20 @@ fn a_masked_copy_of_a_dump_replaces_no_other_database() {
         .cluster
         .ctl(["restore", SOURCE].into_iter().chain(without_rules));
     assert_reports(refused, INVALID, "--mask");
+}
+
+#[test]
+fn a_run_that_delivers_a_masked_copy_is_not_a_recovery() {
+    let dumped = Dumped::start();
+    let _staging = deliver(&dumped.cluster, dumped.base.path(), &dumped.rules);
+    for _ in 0..2 {
+        let run = dumped.cluster.ctl(["plan", "run", "staging", "--yes"]).ok();
+        let text = run.text() + &run.stderr;
+        assert!(text.contains("delivered a masked copy of"), "{text}");
+        assert!(!text.contains("protect recovered"), "{text}");
+    }
+    let status = dumped.cluster.ctl(["status", "-o", "json"]).text();
+    assert!(!status.contains("protect recovered"), "{status}");
 }
 
 #[test]

@@ -2,13 +2,14 @@
 //! `[masked_copy.NAME]` section, and no unmasked restore can use that section.
 
 use crate::restore::{
-    Continuous, DumpRestorer, JobRecovery, LogicalRestorer, Options, Physical,
-    masked::{MaskedRestorer, Masking, Product, random_key, target_name},
+    Continuous, DumpRestorer, JobRecovery, LogicalRestorer, Options, Physical, bin_dirs,
+    masked::{MaskedRestorer, Masking, Product, check_target, connect_target, random_key, target_name},
 };
 use clap::Args;
 use holdfast_core::{Name, Result, SourceRef, fault, shell};
-use holdfast_dump::{Server, ServerConfig};
+use holdfast_dump::{Client, Server, ServerConfig};
 use holdfast_engine::{
+    blocking::blocking,
     config::{Config, Table, Tables, drop_in, named, no_section},
     driver::scratch_name,
     job_context::JobContext,
@@ -23,7 +24,7 @@ use holdfast_restore::{
     restorer::Restorer,
 };
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
 const KEY: &str = "masked_copy";
 
@@ -171,6 +172,22 @@ pub struct AllowArgs {
     config: PathBuf,
 }
 
+/// Checks the target as each run does. Returns a line with a warning if the server does not accept a connection yet,
+/// and otherwise an empty string.
+fn check_if_reachable(target: &Server) -> Result<String> {
+    match connect_target(target, |server| {
+        Client::connect(server, &bin_dirs(), Arc::default())
+    }) {
+        Ok(client) => check_target(&client, target_name(target)?)?,
+        Err(error) => {
+            return Ok(format!(
+                "warning: the target is not checked until the first copy: {error}\n"
+            ));
+        }
+    }
+    Ok(String::new())
+}
+
 impl AllowArgs {
     /// Returns the text to print.
     pub async fn run(self, tables: Tables) -> Result<String> {
@@ -186,8 +203,10 @@ impl AllowArgs {
             tls_ca_file: absolute(&self.tls_ca_file)?,
             search_path: self.search_path,
         };
-        section.server()?.password()?;
+        let server = section.server()?;
+        server.password()?;
         Masking::read(&section.rules, None)?;
+        let warning = blocking(move || check_if_reachable(&server)).await?;
         let settings = toml::Value::try_from(&section).map_err(fault::internal)?;
         let sections = toml::Table::from_iter([(name.to_string(), settings)]);
         let wanted = toml::Table::from_iter([(KEY.to_owned(), toml::Value::Table(sections))]);
@@ -202,7 +221,7 @@ impl AllowArgs {
         }
         RunningAgent::reload(&Config::load(&config, tables)?).await?;
         Ok(format!(
-            "wrote {}\nnext: holdfastctl plan mask {name} --source {}\n(add --agent if the source belongs to another host)\n",
+            "{warning}wrote {}\nnext: holdfastctl plan mask {name} --source {}\n(add --agent if the source belongs to another host)\n",
             shell::word(&file.display().to_string()),
             section.source
         ))

@@ -208,6 +208,18 @@ pub fn check_replaceable(client: &Client, name: &str) -> Result<bool> {
     Ok(true)
 }
 
+/// Allows connections to the masked copy `name` again, if a run was killed after it had closed that database.
+pub fn reopen(client: &Client, name: &str) -> Result<()> {
+    let script = format!(
+        "SET default_transaction_read_only = off; \
+         SELECT format('ALTER DATABASE %I ALLOW_CONNECTIONS true', datname) FROM pg_database \
+         WHERE datname = {} AND NOT datallowconn AND shobj_description(oid, 'pg_database') = {} \\gexec",
+        literal(name),
+        literal(MARK)
+    );
+    client.execute(&script).map(drop)
+}
+
 impl Archive<'_> {
     /// On a scratch server, creates the database `name` with the definitions and sequence values, but without rows.
     /// Also returns notes on the objects that were skipped.
@@ -282,26 +294,34 @@ impl Archive<'_> {
     }
 
     /// Renames `temporary` to `name`. An existing database is closed first, so that its application cannot reconnect.
+    /// It is marked at the same time, because after a kill no run could connect to see that it is empty.
     fn swap(&self, admin: &Client, temporary: &str, name: &str, previous: &str) -> Result<()> {
         if !check_replaceable(admin, name)? {
             return self.publish(temporary, name, None);
         }
-        let allow = |is_allowed: bool| {
+        let comment: String = admin.query(&format!(
+            "SELECT to_json(coalesce(shobj_description(oid, 'pg_database'), '')) FROM pg_database WHERE datname = {}",
+            literal(name)
+        ))?;
+        // An empty comment removes the existing one.
+        let alter = |is_open: bool, comment: &str| {
             format!(
-                "ALTER DATABASE {} ALLOW_CONNECTIONS {is_allowed};",
-                identifier(name)
+                "BEGIN; ALTER DATABASE {0} ALLOW_CONNECTIONS {is_open}; COMMENT ON DATABASE {0} IS {1}; COMMIT;",
+                identifier(name),
+                literal(comment)
             )
         };
+        let revert = alter(true, &comment);
         let closed = admin.execute(&format!(
             "{} SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {} AND usename IS NOT NULL;",
-            allow(false),
+            alter(false, MARK),
             literal(name)
         ));
         closed
             .and_then(|_| self.publish(temporary, name, Some(previous)))
-            .map_err(|error| match admin.execute(&allow(true)) {
+            .map_err(|error| match admin.execute(&revert) {
                 Ok(_) => error,
-                Err(_) => error.advise(format!("run {}", allow(true))),
+                Err(_) => error.advise(format!("run {revert}")),
             })
     }
 }

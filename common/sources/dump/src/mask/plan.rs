@@ -297,6 +297,7 @@ fn expression(rule: &Rule, column: &Column) -> String {
         (Rule::Sql(sql), _) if column.is_text() && column.len_max.is_some() => {
             return format!("CAST(({sql}\n) AS text)");
         }
+        (Rule::Sql(sql), _) if column.is_text_array => return format!("CAST(({sql}\n) AS text[])"),
         // The line break ends a comment.
         (Rule::Sql(sql), _) => format!("({sql}\n)"),
         (_, Some(function)) => match column.class {

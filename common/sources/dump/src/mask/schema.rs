@@ -56,6 +56,8 @@ pub(super) struct Column {
     pub class: Class,
     /// The maximum number of characters.
     pub len_max: Option<usize>,
+    /// Whether it is an array of strings, whose length may be limited.
+    pub is_text_array: bool,
     pub is_required: bool,
     pub is_generated: bool,
     /// Whether it is part of a unique index or an exclusion constraint.

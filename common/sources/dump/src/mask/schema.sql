@@ -30,6 +30,9 @@ SELECT coalesce(json_agg(json_build_object(
                 WHEN base.typcategory IN ('B', 'D', 'E', 'N', 'T') THEN 'scalar'
                 ELSE 'other' END,
             'len_max', information_schema._pg_char_max_length(base.oid, base.typmod),
+            'is_text_array', base.typcategory = 'A' AND EXISTS (
+                SELECT FROM pg_type list JOIN pg_type item ON item.oid = list.typelem
+                WHERE list.oid = base.oid AND item.typcategory = 'S'),
             'names_objects', base.oid < 16384 AND base.typname ~ '^_?reg',
             'is_required', base.is_required,
             'is_generated', attgenerated <> '',

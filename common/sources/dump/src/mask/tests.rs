@@ -178,6 +178,23 @@ fn the_result_of_an_expression_is_not_truncated() {
 }
 
 #[test]
+fn the_elements_of_an_array_are_not_truncated() {
+    let mut tables = schema();
+    tables.truncate(1);
+    tables[0].columns[1].type_name = "character varying(5)[]".into();
+    tables[0].columns[1].class = Class::Other;
+    tables[0].columns[1].is_text_array = true;
+    let text = "[public.users]\nid = 'keep'\nborn = 'keep'\nemail = { sql = 'email || email' }";
+    let rules = Rules::parse("rules.toml", text).unwrap();
+    let plan = Plan::new(&rules, &tables, None).unwrap();
+    assert!(
+        plan.tables[0]
+            .query
+            .contains("CAST((email || email\n) AS text[])")
+    );
+}
+
+#[test]
 fn an_omitted_table_selects_no_value() {
     let tables = plan("[public.users]\n'*' = 'omit'\n[public.orders]\nbuyer = 'empty'\nday = 'keep'")
         .unwrap()

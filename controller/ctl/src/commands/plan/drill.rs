@@ -31,6 +31,8 @@ use std::{
 
 /// How often the report is requested during the cleanup.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The age of its data at which a masked copy misses its target. Daily backups meet it.
+const MASKED_COPY_RPO: &str = "2d";
 /// Maximum size of a report or certificate file.
 const FILE_MAX: usize = holdfast_core::limits::MESSAGE_MAX;
 
@@ -62,17 +64,19 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
             output,
         } => {
             let agent = agent.unwrap_or_else(|| source.agent.clone());
-            // A copy need not have the last commits, which may still be on their way to the controllers.
+            // A copy need not have the last commits, which may still be on their way to the controllers. The RPO
+            // limits its age, and the check of the plan reports a gap in the WAL.
             let restore = serde_json::json!({"source": source, "agent": agent, "into": name, "masked": true, "accept_loss": true});
+            let rpo = masked_copy_rpo(cluster, &name).await?;
             let document = serde_json::json!({
                 "kind": "RecoveryPlan",
                 "name": name,
                 "description": format!("Masked copy of {source}"),
+                "rpo": rpo,
                 "drill": {"schedule": schedule, "timezone": time_zone},
                 "steps": [{"name": "masked-copy", "restore": restore}],
             });
             let plan = RecoveryPlan::from_json(&document.to_string()).map_err(fault::invalid)?;
-            refuse_other_plan(cluster, &name).await?;
             super::put(cluster, &plan).await?;
             let run = drills::start(cluster, name.as_str(), None, "", Vec::new(), None).await?;
             drill(cluster, name.as_str(), &run, false, output.output).await
@@ -96,15 +100,18 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
     }
 }
 
-/// Keeps a masked copy from overwriting a plan that has any other step.
-async fn refuse_other_plan(cluster: &Cluster, name: &Name) -> Result<()> {
+/// The RPO of a masked copy, which an existing plan retains. Refuses a plan that has any other step.
+async fn masked_copy_rpo(cluster: &Cluster, name: &Name) -> Result<String> {
     let plans = crate::recovery::plans(cluster).await?;
     let Some(existing) = plans.iter().find(|plan| plan.name == name.as_str()) else {
-        return Ok(());
+        return Ok(MASKED_COPY_RPO.into());
     };
     let steps = &existing.document["steps"];
     if steps[0]["restore"]["masked"] == true && steps[1].is_null() {
-        return Ok(());
+        return Ok(existing.document["rpo"]
+            .as_str()
+            .unwrap_or(MASKED_COPY_RPO)
+            .into());
     }
     let text = format!("plan {name} already exists, and has other steps than a masked copy");
     Err(Fault::new(ErrorKind::Conflict, text)

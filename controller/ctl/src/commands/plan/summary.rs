@@ -152,7 +152,7 @@ fn summary_text(report: &RunReport) -> String {
         .filter(|step| {
             let is_done =
                 step.state == StepState::Succeeded || (step.state == StepState::Skipped && step.attempts > 0);
-            is_done && matches!(step.kind, "restore" | "promote")
+            is_done && matches!(step.kind, "restore" | "promote") && !step.is_masked_copy
         })
         .peekable();
     let is_protected = (report.steps.iter()).any(|step| {

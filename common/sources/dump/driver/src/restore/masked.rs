@@ -4,7 +4,10 @@ use super::{Dump, LogicalRestorer, Options, Physical};
 use holdfast_core::{count_of, fault};
 use holdfast_dump::{
     Client, Content, DumpError, Server,
-    database::{Archive, Recovered, masked::check_replaceable},
+    database::{
+        Archive, Recovered,
+        masked::{check_replaceable, reopen},
+    },
     manifest::Database,
     mask::{self, Masker, Rules},
     roles,
@@ -13,6 +16,7 @@ use holdfast_net::durable;
 use holdfast_restore::{
     RestoreError, Result,
     error::io_error,
+    replay::RECOVERED_UNTIL,
     restorer::{Report, RestoreJob, Restorer},
 };
 use std::{
@@ -82,6 +86,26 @@ pub(crate) fn target_name(server: &Server) -> holdfast_dump::Result<&str> {
             "the connection must name the database for the masked copy, as in postgresql://USER@HOST/staging",
         )
     })
+}
+
+/// Connects to the server of a masked copy through a database that is never replaced.
+pub(crate) fn connect_target<E>(
+    server: &Server,
+    connect: impl Fn(&Server) -> std::result::Result<Client, E>,
+) -> std::result::Result<Client, E> {
+    let through = |database: &str| {
+        let mut server = server.clone();
+        server.database = Some(database.into());
+        connect(&server)
+    };
+    let [usual, fallback] = MAINTENANCE_DATABASES;
+    through(usual).or_else(|error| through(fallback).map_err(|_| error))
+}
+
+/// Fails unless the client's role may deliver a masked copy to the database `name`.
+pub(crate) fn check_target(client: &Client, name: &str) -> holdfast_dump::Result<()> {
+    roles::check_creates_databases(client)?;
+    check_replaceable(client, name).map(drop)
 }
 
 /// What is made from the database.
@@ -162,16 +186,13 @@ impl MaskedRestorer {
             }
             return Ok(None);
         }
-        let name = target_name(restorer.target()?)?;
-        let connect = |database: &str| {
-            let mut server = restorer.target()?.clone();
-            server.database = Some(database.into());
-            restorer.connect(job, &server, major)
-        };
-        let [usual, fallback] = MAINTENANCE_DATABASES;
-        let client = connect(usual).or_else(|error| connect(fallback).map_err(|_| error))?;
-        roles::check_creates_databases(&client)?;
-        check_replaceable(&client, name)?;
+        let target = restorer.target()?;
+        let name = target_name(target)?;
+        let client = connect_target(target, |server| restorer.connect(job, server, major))?;
+        check_target(&client, name)?;
+        if !job.options.dry_run {
+            reopen(&client, name)?;
+        }
         Ok(Some(client))
     }
 
@@ -208,6 +229,9 @@ impl MaskedRestorer {
             Ok(report)
         };
         let mut report = copy().map_err(|error| scratch.explain(error))?;
+        if let Some(until) = scratch.replayed_until() {
+            report.counts.insert(RECOVERED_UNTIL, until);
+        }
         report.notes.extend(notes);
         Ok(report)
     }

@@ -12,7 +12,7 @@ use crate::restore::{
     programs, start,
     wal::directory,
 };
-use holdfast_core::{ErrorKind, HasKind as _, limits::PG_SETTINGS_MAX, shell};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, limits::PG_SETTINGS_MAX, shell};
 use holdfast_dump::{DumpError, Server, manifest::Database};
 use holdfast_engine::test_restore::scratch::SOCKET_DIR;
 use holdfast_postgres::{Lsn, PgError, SegmentSize, ServerRole, SettingsFile, StandbyLimits};
@@ -67,6 +67,7 @@ pub struct ScratchServer {
     is_detached: bool,
     /// Whether the last start ended with a hot standby that has paused.
     is_paused: bool,
+    replayed_until: Option<UnixMillis>,
     /// The mounts through which a physical backup is read on demand. They are removed after the server has stopped.
     served: Option<Served>,
 }
@@ -89,6 +90,7 @@ impl ScratchServer {
             own_path: own_path.into(),
             is_detached: true,
             is_paused: false,
+            replayed_until: None,
             served: None,
         }
     }
@@ -226,6 +228,9 @@ impl ScratchServer {
         }
         let started = scratch.start(job, manifest.version, until);
         scratch.is_paused = started.map_err(|error| scratch.explain(error))? == ServerState::Reading;
+        if stop.is_none() {
+            scratch.replayed_until = restored.told(backup).replayed.map(|replayed| replayed.until);
+        }
         if let Some(recovery_path) = restored.way {
             notes.extend(
                 recovery_path
@@ -252,6 +257,11 @@ impl ScratchServer {
     /// example while a transaction has many subtransactions.
     pub fn is_paused(&self) -> bool {
         self.is_paused
+    }
+
+    /// After [`Self::recover`], the time up to which the server is known to have every commit.
+    pub fn replayed_until(&self) -> Option<UnixMillis> {
+        self.replayed_until
     }
 
     /// Restarts a paused server, which replays up to a later stop.
