@@ -9,7 +9,7 @@ use std::{cmp::Reverse, fmt};
 /// The CPU seconds for scenarios that did not change.
 pub(crate) const BUDGET_SECONDS: u32 = 600;
 /// The number of shares. One of them should take about half of the budget.
-pub(crate) const SHARES: usize = 16;
+pub(crate) const SHARES: usize = 20;
 
 /// Whether a scenario runs, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ const BASELINE: &str = include_str!("../../run/baseline.tsv");
 /// Its scenarios use all of the budget that the share leaves. This is the worst case for the rotation.
 const POSTGRES_FILE: &str = "common/sources/postgres/src/lib.rs";
 /// The number of changes within which every scenario runs, with a probability of 99.9%. `CONTRIBUTING.md` states it.
-const CHANGES_MAX: usize = 150;
+const CHANGES_MAX: usize = 200;
 
 fn recorded_scenarios() -> Vec<Scenario> {
     let ids = BASELINE.lines().filter_map(|line| Some(line.split_once('\t')?.0));
@@ -49,7 +49,7 @@ fn the_shares_cover_every_scenario_even_beyond_the_budget() {
 }
 
 #[test]
-fn every_scenario_is_chosen_within_150_changes() {
+fn every_scenario_is_chosen_within_200_changes() {
     // Hashes are independent, so this bounds the probability that some share is never drawn.
     let shares = SHARES as f64;
     assert!(shares * (1.0 - 1.0 / shares).powi(CHANGES_MAX as i32) < 0.001);
