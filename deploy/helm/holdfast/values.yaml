@@ -1,6 +1,6 @@
 # See docs/operate/helm.md.
 
-# Required: the image from deploy/image.sh, such as registry.example.com/holdfast:0.4.0.
+# Required: the image from deploy/image.sh, such as registry.example.com/holdfast:0.5.0.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
