@@ -17,7 +17,7 @@ pub(crate) use forecast::{newest_restorable, waits_for_window};
 pub use group_forecast::{group_obstacle, group_outlook, next_group_run};
 use holdfast_core::Name;
 pub(crate) use members::{backup_obstacle, better_agent, connected_agent, serving_agent};
-pub(crate) use nodes::{Observed, members_of};
+pub(crate) use nodes::{Observed, members_of, second_primary};
 
 /// Why a due backup has not started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -28,13 +28,14 @@ impl Duty for SecondPrimaries {
         let view = leader.view();
         let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
         let mut changed = Vec::new();
-        for source in sources.iter().filter(|source| source.agents().count() > 1) {
+        // A record can outlast the removal of the other members.
+        let may_change = |source: &&Source| source.agents().count() > 1 || !source.nodes.copies.is_empty();
+        for source in sources.iter().filter(may_change) {
             let name = &source.source;
             for agent in source.agents() {
-                let member = Observed::of(name, agent, &*self.0);
-                let timeline = member.copy_timeline();
-                if member.node.is_none()
-                    || source.nodes.copies.get(agent) == timeline.as_ref()
+                let recorded = source.nodes.copies.get(agent).copied();
+                let timeline = Observed::of(name, agent, &*self.0).copy_timeline(recorded);
+                if timeline == recorded
                     || level::in_force(&view)? < level::OUTCOMES
                     || view.registration(name)?.is_withdrawn
                     || view.is_retired(source)?

@@ -13,7 +13,7 @@ use crate::{
     error::Result,
     fleet::queue_of,
     lineage::{describe_second_primary, lineage_of},
-    scheduling::{Observed, backup_agent},
+    scheduling::{Observed, backup_agent, second_primary},
     selection::newest_base,
 };
 use holdfast_core::{Generation, Name, SourceRef, StreamRange, UnixMillis, count_of};
@@ -65,10 +65,10 @@ impl Health {
         }
         add_concerns(&source, message.as_ref(), evaluation, concerns);
         concerns.extend(discarded_commits(&view, &source, self.catalog.now())?);
-        let Some((agent, copy)) = source.second_primary() else {
+        let Some((agent, copy)) = second_primary(&source, &*self.fleet) else {
             return Ok(message);
         };
-        let (text, remedy) = describe_second_primary(name, agent, copy);
+        let (text, remedy) = describe_second_primary(name, agent, &copy);
         let concern = Concern::new(
             kinds::second_primary(name),
             format!("second primary {name}"),
@@ -120,9 +120,9 @@ impl Health {
         let unstored_timeline = |agent: &Name| {
             let member = Observed::of(name, agent, &*self.fleet);
             if let Some(own) = member.unfollowed_timeline() {
-                let is_known = [&source.nodes.copies, &source.nodes.tests]
-                    .iter()
-                    .any(|all| all.get(agent) == Some(&own));
+                let recorded = source.nodes.copies.get(agent).copied();
+                let own = member.declarable_timeline(recorded).unwrap_or(own);
+                let is_known = recorded == Some(own) || source.nodes.tests.get(agent) == Some(&own);
                 return (!is_known).then_some(own.timeline);
             }
             // An agent that cannot open its stream does not get as far as a decision.

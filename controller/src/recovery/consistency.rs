@@ -125,7 +125,7 @@ impl Comparison<'_> {
     fn forecast(&self, run: &Run) -> Result<Forecast> {
         let (mut forecast, target) = (Forecast::default(), run.at.unwrap_or(UnixMillis::MAX));
         for step in data_steps(run) {
-            let jobs = match launch::task_jobs(self.view, self.tails, run, &step.task, self.now) {
+            let jobs = match launch::task_jobs(self.view, self.tails, self.fleet, run, &step.task, self.now) {
                 Err(Error::Refused(_)) => {
                     forecast.is_incomplete = true;
                     continue;

@@ -7,6 +7,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
+    fleet::Fleet,
     recovery::{
         restore::{self, Goal, ResolvedRestore, drill_options, stream},
         succession::current::written_members,
@@ -20,6 +21,7 @@ use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};
 pub(super) fn resolve(
     view: &impl Queries,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     run: &Run,
     (name, step): (&str, &RestoreStep),
     now: UnixMillis,
@@ -34,7 +36,7 @@ pub(super) fn resolve(
     // A secondary store has no stream tails.
     let no_tails = TailSpans::default();
     let tails = if store.is_some() { &no_tails } else { tails };
-    let mut resolved = restore::resolve(view, tails, step, Goal::of(run, name), now, known_until)?;
+    let mut resolved = restore::resolve(view, tails, fleet, step, Goal::of(run, name), now, known_until)?;
     // The agent's section ensures that such a job replaces nothing but an earlier masked copy.
     if step.masked {
         return match store {

@@ -147,7 +147,7 @@ impl Engine {
                 run.add_finding(finding);
             }
         }
-        launch::start(view, &self.tails, run, index, now)
+        launch::start(view, &self.tails, &*self.fleet, run, index, now)
     }
 
     fn comparison<'a>(&'a self, view: &'a CatalogView, now: UnixMillis) -> Comparison<'a> {

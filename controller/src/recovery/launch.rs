@@ -16,6 +16,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
+    fleet::Fleet,
     recovery::restore::{self, Goal},
 };
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
@@ -45,6 +46,7 @@ pub(crate) struct TaskJobs {
 pub(super) fn start(
     view: &CatalogView,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     run: &mut Run,
     index: usize,
     now: UnixMillis,
@@ -76,7 +78,7 @@ pub(super) fn start(
             orders,
             points,
             warnings,
-        } = task_jobs(view, tails, run, &step.task, now)?;
+        } = task_jobs(view, tails, fleet, run, &step.task, now)?;
         let mut predicted = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
             let job = PlannedRestore {
@@ -111,6 +113,7 @@ pub(super) fn start(
 pub(crate) fn task_jobs(
     view: &CatalogView,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     run: &Run,
     task: &Task,
     now: UnixMillis,
@@ -134,14 +137,14 @@ pub(crate) fn task_jobs(
     let order = match &task.operation {
         Operation::Approval(_) | Operation::Notify(_) => return Ok(TaskJobs::default()),
         Operation::Restore(step) if run.kind == RunKind::Drill => {
-            return drill_jobs::resolve(view, tails, run, (&task.name, step), now).map(into_task_jobs);
+            return drill_jobs::resolve(view, tails, fleet, run, (&task.name, step), now).map(into_task_jobs);
         }
-        Operation::Restore(step) => return restore_jobs(view, tails, step, goal, now),
+        Operation::Restore(step) => return restore_jobs(view, tails, fleet, step, goal, now),
         Operation::Command(step) => action_job(
             &step.agent,
             Action::Command {
                 name: step.name.clone(),
-                recovery: host_recovery(view, tails, run, step, now)?,
+                recovery: host_recovery(view, tails, fleet, run, step, now)?,
             },
         ),
         Operation::Check(step) => action_job(
@@ -166,7 +169,10 @@ pub(crate) fn task_jobs(
             action_job(&step.agent, Action::Promote { name, force })
         }
         Operation::Standby(step) => {
-            let (name, snapshot) = (step.name.clone(), base_backup(view, tails, step, now)?.snapshot);
+            let (name, snapshot) = (
+                step.name.clone(),
+                base_backup(view, tails, fleet, step, now)?.snapshot,
+            );
             JobOrder {
                 source: step.source.clone(),
                 ..action_job(
@@ -182,7 +188,7 @@ pub(crate) fn task_jobs(
         Operation::Preflight { agent } => action_job(
             agent,
             Action::Preflight {
-                steps: requirements(view, tails, run, agent, now)?,
+                steps: requirements(view, tails, fleet, run, agent, now)?,
             },
         ),
     };
@@ -196,6 +202,7 @@ pub(crate) fn task_jobs(
 fn host_recovery(
     view: &CatalogView,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     run: &Run,
     step: &NamedStep,
     now: UnixMillis,
@@ -205,7 +212,7 @@ fn host_recovery(
     }
     let mut snapshots = Vec::new();
     for (task, _) in examined_tasks(run).filter(|(task, _)| matches!(task.operation, Operation::Restore(_))) {
-        let jobs = match task_jobs(view, tails, run, task, now) {
+        let jobs = match task_jobs(view, tails, fleet, run, task, now) {
             // That step reports the refusal itself.
             Err(Error::Refused(_)) => continue,
             other => other?,
@@ -234,11 +241,12 @@ pub(crate) fn examined_tasks(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
 fn restore_jobs(
     view: &CatalogView,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     step: &RestoreStep,
     goal: Goal<'_>,
     now: UnixMillis,
 ) -> Result<TaskJobs> {
-    restore::resolve(view, tails, step, goal, now, UnixMillis::MAX).map(into_task_jobs)
+    restore::resolve(view, tails, fleet, step, goal, now, UnixMillis::MAX).map(into_task_jobs)
 }
 
 fn into_task_jobs(resolved: restore::ResolvedRestore) -> TaskJobs {
@@ -261,6 +269,7 @@ fn into_task_jobs(resolved: restore::ResolvedRestore) -> TaskJobs {
 fn base_backup(
     view: &CatalogView,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     step: &StandbyStep,
     now: UnixMillis,
 ) -> Result<RecoveryPoint> {
@@ -283,7 +292,7 @@ fn base_backup(
         accept_loss: true,
         ..RestoreStep::default()
     };
-    let point = restore_jobs(view, tails, &equivalent, Goal::default(), now)?
+    let point = restore_jobs(view, tails, fleet, &equivalent, Goal::default(), now)?
         .points
         .pop();
     point.ok_or_else(|| Error::Internal("a restore resolved to no snapshot".into()))
@@ -294,6 +303,7 @@ fn base_backup(
 fn requirements(
     view: &CatalogView,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     run: &Run,
     agent: &Name,
     now: UnixMillis,
@@ -308,7 +318,7 @@ fn requirements(
         .into_iter()
         .filter(|task| task.operation.agents().contains(agent))
     {
-        let orders = match task_jobs(view, tails, run, task, now) {
+        let orders = match task_jobs(view, tails, fleet, run, task, now) {
             Err(Error::Refused(_)) => continue,
             other => other?.orders,
         };

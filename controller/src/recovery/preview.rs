@@ -43,7 +43,7 @@ pub(crate) fn plan_restore(
         is_preview: true,
         ..Goal::default()
     };
-    let mut resolved = restore::resolve(view, tails, &step, goal, now, UnixMillis::MAX)?;
+    let mut resolved = restore::resolve(view, tails, fleet, &step, goal, now, UnixMillis::MAX)?;
     let vanished = || Error::conflict(format!("the snapshots of {source} have just changed; try again"));
     let job = resolved.jobs.pop().ok_or_else(vanished)?;
     let snapshot = view.snapshot(job.point.snapshot)?.ok_or_else(vanished)?;

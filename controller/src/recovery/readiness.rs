@@ -211,7 +211,7 @@ impl PlanCheckContext<'_> {
                 }
                 _ => Vec::new(),
             };
-            match launch::task_jobs(self.view, &self.tails, run, task, self.now) {
+            match launch::task_jobs(self.view, &self.tails, self.fleet, run, task, self.now) {
                 Ok(jobs) => {
                     warnings.extend(jobs.warnings);
                     for (order, point) in jobs.orders.iter().zip(&jobs.points) {

@@ -26,6 +26,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
+    fleet::Fleet,
     selection::backup_started_at,
 };
 use choice::SnapshotChoice;
@@ -93,6 +94,7 @@ impl<'a> Goal<'a> {
 pub(crate) fn resolve(
     view: &impl Queries,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     step: &RestoreStep,
     goal: Goal<'_>,
     now: UnixMillis,
@@ -166,7 +168,7 @@ pub(crate) fn resolve(
         warnings.extend(warning);
         warnings.extend(choice::check_gaps(view, &snapshot, settings)?);
         let work = if restore.is_cluster() {
-            let recovery = postgres::recovery_target(view, tails, &restore, &snapshot, warnings)?;
+            let recovery = postgres::recovery_target(view, tails, fleet, &restore, &snapshot, warnings)?;
             if replay == Replay::Latest && group_members.as_ref().is_some_and(|members| members.len() > 1) {
                 warnings.push(format!(
                     "{name} replays WAL beyond the group's backup, so it may refer to data that the other \

@@ -54,7 +54,7 @@ impl Observed {
         }
     }
 
-    /// The timeline of a server whose history the journal has not accepted.
+    /// The timeline of a server whose history the journal has not accepted. Its number is 0 if the agent could not read it.
     pub fn unfollowed_timeline(&self) -> Option<NodeTimeline> {
         let node = self.node.as_ref().filter(|node| node.is_unfollowed)?;
         (!self.is_streaming).then_some(NodeTimeline {
@@ -63,10 +63,23 @@ impl Observed {
         })
     }
 
-    /// That timeline, once the server's agent has found that another primary is running.
-    pub fn copy_timeline(&self) -> Option<NodeTimeline> {
+    /// The timeline on which the server is a second primary, given the one that the catalog has `recorded`. It becomes one
+    /// when its agent finds another primary, and remains one until it is streamed or is reported to accept no writes.
+    pub fn copy_timeline(&self, recorded: Option<NodeTimeline>) -> Option<NodeTimeline> {
+        match self.node.as_ref().map(|node| node.role.as_str()) {
+            _ if self.is_streaming => None,
+            // An agent also reports a copy as a primary while it cannot read its timeline.
+            None | Some(node_role::PRIMARY) => recorded,
+            Some(node_role::COPY) => self.unfollowed_timeline(),
+            Some(_) => None,
+        }
+    }
+
+    /// The timeline that an administrator can declare to be the primary or a test.
+    pub fn declarable_timeline(&self, recorded: Option<NodeTimeline>) -> Option<NodeTimeline> {
         self.unfollowed_timeline()
-            .filter(|_| self.role() == node_role::COPY)
+            .filter(|reported| reported.timeline != 0)
+            .or(self.copy_timeline(recorded))
     }
 
     /// Whether this is a standby that receives the WAL of `primary`, and has replayed all but its last seconds.
@@ -80,6 +93,24 @@ impl Observed {
                     && standby.observed_at.abs_diff(primary.observed_at) < OBSERVATION_AGE_MAX_MS
             })
     }
+}
+
+/// A recorded second primary that is still one, and is not a declared test. The record lags behind the reports, so it
+/// decides alone only for a member whose report is missing or inconclusive.
+pub(crate) fn second_primary<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option<(&'s Name, NodeTimeline)> {
+    find_second_primary(source, |agent| Observed::of(&source.source, agent, fleet))
+}
+
+fn find_second_primary(
+    source: &Source,
+    observe: impl Fn(&Name) -> Observed,
+) -> Option<(&Name, NodeTimeline)> {
+    source.nodes.copies.iter().find_map(|(agent, recorded)| {
+        let timeline = observe(agent).copy_timeline(Some(*recorded))?;
+        source
+            .needs_commits_of(agent, &timeline)
+            .then_some((agent, timeline))
+    })
 }
 
 /// Lists the members that exist, then the applicants, and then the standbys without an agent.
@@ -193,5 +224,121 @@ fn standbys_without_agent(rows: &[v1::SourceMember]) -> Vec<String> {
         names
     } else {
         Vec::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::model::PostgresSpec;
+
+    const RECORDED: NodeTimeline = NodeTimeline {
+        timeline: 2,
+        forked_at: 200,
+    };
+    const LATER: NodeTimeline = NodeTimeline {
+        timeline: 3,
+        forked_at: 300,
+    };
+    const UNREAD: NodeTimeline = NodeTimeline {
+        timeline: 0,
+        forked_at: 0,
+    };
+
+    fn name(text: &str) -> Name {
+        text.parse().unwrap()
+    }
+
+    /// A source whose members are all recorded as second primaries.
+    fn source_with_copies(members: &[&str]) -> Source {
+        let mut source = Source::new("db1/postgres".parse().unwrap(), 0);
+        source.postgres = Some(PostgresSpec {
+            cluster: name("postgres"),
+            fast_checkpoint: true,
+            members: members.iter().copied().map(name).collect(),
+            streaming: None,
+            method: Default::default(),
+            options: String::new(),
+        });
+        source.nodes.copies = members.iter().map(|member| (name(member), RECORDED)).collect();
+        source
+    }
+
+    fn report(role: &str, timeline: NodeTimeline) -> Observed {
+        let node = v1::DatabaseNode {
+            role: role.into(),
+            timeline: timeline.timeline,
+            forked_at: timeline.forked_at,
+            is_unfollowed: [node_role::PRIMARY, node_role::COPY].contains(&role),
+            ..v1::DatabaseNode::default()
+        };
+        Observed {
+            node: Some(node),
+            ..Observed::default()
+        }
+    }
+
+    /// The first report of a stream still has the last observation of the copy.
+    fn streamed_copy() -> Observed {
+        Observed {
+            is_streaming: true,
+            ..report(node_role::COPY, RECORDED)
+        }
+    }
+
+    #[test]
+    fn a_second_primary_ends_with_a_conclusive_report_before_its_record_changes() {
+        let source = source_with_copies(&["db2"]);
+        for (observed, expected) in [
+            (streamed_copy(), None),
+            (report(node_role::STANDBY, RECORDED), None),
+            (report(node_role::DOWN, UNREAD), None),
+            (Observed::default(), Some(RECORDED)),
+            (report(node_role::PRIMARY, UNREAD), Some(RECORDED)),
+            (report(node_role::PRIMARY, RECORDED), Some(RECORDED)),
+            (report(node_role::COPY, RECORDED), Some(RECORDED)),
+            (report(node_role::COPY, LATER), Some(LATER)),
+        ] {
+            let found = find_second_primary(&source, |_| observed.clone());
+            assert_eq!(found.map(|(_, timeline)| timeline), expected, "{observed:?}");
+        }
+    }
+
+    #[test]
+    fn a_streamed_member_does_not_hide_a_second_primary_on_the_same_timeline() {
+        let source = source_with_copies(&["db2", "db3"]);
+        let observe = |agent: &Name| match agent.as_str() {
+            "db2" => streamed_copy(),
+            _ => report(node_role::COPY, RECORDED),
+        };
+        assert_eq!(
+            find_second_primary(&source, observe),
+            Some((&name("db3"), RECORDED))
+        );
+    }
+
+    #[test]
+    fn a_declared_test_covers_only_its_own_timeline() {
+        let mut source = source_with_copies(&["db2"]);
+        source.nodes.tests.insert(name("db2"), RECORDED);
+        for (observed, is_found) in [
+            (Observed::default(), false),
+            (report(node_role::PRIMARY, UNREAD), false),
+            (report(node_role::COPY, RECORDED), false),
+            (report(node_role::COPY, LATER), true),
+        ] {
+            let found = find_second_primary(&source, |_| observed.clone());
+            assert_eq!(found.is_some(), is_found, "{observed:?}");
+        }
+    }
+
+    #[test]
+    fn a_declaration_never_names_an_unread_or_a_streamed_timeline() {
+        let unread = report(node_role::PRIMARY, UNREAD);
+        assert_eq!(unread.declarable_timeline(Some(RECORDED)), Some(RECORDED));
+        assert_eq!(unread.declarable_timeline(None), None);
+        assert_eq!(streamed_copy().declarable_timeline(Some(RECORDED)), None);
+        let undecided = report(node_role::PRIMARY, LATER);
+        assert_eq!(undecided.declarable_timeline(Some(RECORDED)), Some(LATER));
     }
 }

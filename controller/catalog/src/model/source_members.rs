@@ -24,12 +24,15 @@ pub struct ClusterNodes {
 }
 
 impl Source {
-    /// A member whose server is a second primary that no administrator has declared a test, and its timeline.
+    /// A member that is recorded as a second primary which no administrator has declared a test, and its timeline.
     pub fn second_primary(&self) -> Option<(&Name, &NodeTimeline)> {
         let mut copies = self.nodes.copies.iter();
-        copies.find(|(agent, timeline)| {
-            self.is_served_by(agent) && self.nodes.tests.get(*agent) != Some(*timeline)
-        })
+        copies.find(|(agent, timeline)| self.needs_commits_of(agent, timeline))
+    }
+
+    /// Whether the commits of an agent's server on a timeline need a backup: it is a member, and not a declared test.
+    pub fn needs_commits_of(&self, agent: &Name, timeline: &NodeTimeline) -> bool {
+        self.is_served_by(agent) && self.nodes.tests.get(agent) != Some(timeline)
     }
 }
 

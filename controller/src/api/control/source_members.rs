@@ -254,10 +254,8 @@ impl Control {
             (action @ ("set-primary" | "set-test"), None) => {
                 let stored = self.catalog.read().await?.source(&source)?;
                 let recorded = stored.and_then(|stored| stored.nodes.copies.get(&agent).copied());
-                let Some(timeline) = Observed::of(&source, &agent, &*self.fleet)
-                    .unfollowed_timeline()
-                    .or(recorded)
-                else {
+                let observed = Observed::of(&source, &agent, &*self.fleet);
+                let Some(timeline) = observed.declarable_timeline(recorded) else {
                     return Err(Error::conflict(format!(
                         "agent {agent} reports no second primary of {source}; see `holdfastctl check {source}`"
                     )));

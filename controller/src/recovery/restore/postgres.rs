@@ -10,7 +10,9 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
+    fleet::Fleet,
     lineage::{continuations, describe_second_primary, lineage_of},
+    scheduling::second_primary,
 };
 use holdfast_core::{Generation, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, timestamp};
 use holdfast_postgres::{
@@ -90,6 +92,7 @@ pub(super) fn select_on_timeline(
 pub(super) fn recovery_target(
     view: &impl Queries,
     tails: &TailSpans,
+    fleet: &dyn Fleet,
     restore: &SourceRestore<'_>,
     snapshot: &Snapshot,
     warnings: &mut Vec<String>,
@@ -123,12 +126,12 @@ pub(super) fn recovery_target(
         .map_or(generation, |(last, _)| *last);
     let streamed_until =
         streamed_until.max(streamed_wal(view, tails, name, last, bounds.known_until, |_| true)?.last_time());
-    if let Some((agent, copy)) = source.second_primary()
+    if let Some((agent, copy)) = second_primary(source, fleet)
         && follows_survivor
         && bounds.target.is_none()
         && !restore.settings.accept_loss
     {
-        let (text, remedy) = describe_second_primary(name, agent, copy);
+        let (text, remedy) = describe_second_primary(name, agent, &copy);
         return Err(Error::conflict(format!(
             "{name} is {text}; {remedy}; to restore without that server's commits, set `accept_loss: true` in the step"
         )));

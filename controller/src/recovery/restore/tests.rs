@@ -3,20 +3,28 @@
 mod agreement;
 
 use super::*;
-use crate::catalog::{
-    keys,
-    kv::{MemoryKv, encode},
-    model::{
-        Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, Source, SourceSpec, SpoolRecord,
-        WalRange,
+use crate::{
+    catalog::{
+        keys,
+        kv::{MemoryKv, encode},
+        model::{
+            Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, Source, SourceSpec,
+            SpoolRecord, WalRange,
+        },
     },
+    jobs::Hub,
 };
-use holdfast_core::{Generation, JobId, SnapshotId, VaultId};
+use holdfast_core::{Generation, JobId, ManualClock, SnapshotId, VaultId};
 use serde::Serialize;
 use serde_json::{Value, from_value, json};
+use std::sync::Arc;
 
 const NOW: UnixMillis = 1_000_000;
 const VAULT: VaultId = VaultId([1; 16]);
+
+fn empty_fleet() -> Arc<Hub> {
+    Hub::new(Arc::new(ManualClock::new(NOW)))
+}
 
 struct Fixture {
     kv: MemoryKv,
@@ -127,6 +135,7 @@ impl Fixture {
         resolve(
             &self.kv,
             &TailSpans::default(),
+            &*empty_fleet(),
             &from_value(step).unwrap(),
             goal,
             NOW,

@@ -115,7 +115,7 @@ proptest! {
         let by_controller = |is_preview| {
             let step = from_value(json!({"source": source, "agent": "b", "to": "/srv"})).unwrap();
             let goal = Goal { at, is_preview, ..Goal::default() };
-            let resolved = match resolve(&fixture.kv, &TailSpans::default(), &step, goal, NOW, UnixMillis::MAX) {
+            let resolved = match resolve(&fixture.kv, &TailSpans::default(), &*empty_fleet(), &step, goal, NOW, UnixMillis::MAX) {
                 // Known damage is refused after the selection, and the refusal names the snapshot.
                 Err(Error::Refused(refusal)) if refusal.text.contains("had findings") => {
                     let is_named = |found: &&Snapshot| refusal.text.contains(&format!("snapshot {} of", found.id));
