@@ -57,6 +57,8 @@ pub(super) struct Client {
     /// Whether the service's status 404 for a `HEAD` looks like that of a proxy.
     omits_request_id: AtomicBool,
     http: reqwest::Client,
+    /// Separate connections for small responses, if there are any.
+    small_http: Option<reqwest::Client>,
     /// Seconds by which the service's clock is ahead of this host's. The service rejects requests whose date is far
     /// from its own.
     clock_skew: AtomicI64,
@@ -105,11 +107,23 @@ impl Client {
                 omits_request_id: AtomicBool::new(false),
                 lock_period: None,
                 http,
+                small_http: None,
                 clock_skew: AtomicI64::new(0),
             })
         });
         task.await
             .map_err(|_| StoreError::Worker("reading credentials"))?
+    }
+
+    /// Gives small responses their own connections. There can then be many of those, because their buffers stay small.
+    pub async fn separate_small_responses(&mut self) -> Result<(), StoreError> {
+        let access = Arc::clone(&self.access);
+        let task = tokio::task::spawn_blocking(move || http::client(&access.url, access.ca.as_deref()));
+        let built = task
+            .await
+            .map_err(|_| StoreError::Worker("reading certificates"))?;
+        self.small_http = Some(built.map_err(|reason| StoreError::conflict(&self.location, reason))?);
+        Ok(())
     }
 
     /// The time by the service's clock, accurate to a few minutes.
@@ -327,7 +341,11 @@ impl Client {
 
         // Send the request. The watchdog ends the wait if the transfer stalls.
         let (watchdog, body) = Watchdog::new(request.body);
-        let mut builder = self.http.request(request.method, url).body(body);
+        let connections = match &self.small_http {
+            Some(small) if response_max <= http::SMALL_RESPONSE_MAX => small,
+            _ => &self.http,
+        };
+        let mut builder = connections.request(request.method, url).body(body);
         for (name, value) in request.headers.into_iter().chain(unsigned) {
             builder = builder.header(name, value);
         }

@@ -9,6 +9,9 @@ use tokio::time::timeout;
 
 /// Maximum time without progress.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum length of a response that counts as small. A connection's read buffer grows with the responses that it
+/// carries, up to 408 KiB, and an idle connection keeps it. `reqwest` has no setting for this.
+pub(super) const SMALL_RESPONSE_MAX: usize = 96 << 10;
 /// Maximum number of headers in a response. Each item of an object's metadata is one.
 const HEADERS_MAX: usize = 2048;
 /// Maximum length of text quoted from a service, in characters.

@@ -100,6 +100,7 @@ impl ObjectBucket {
     pub async fn new(location: &str, credentials: impl Into<CredentialSource>) -> Result<Self, ObjectError> {
         let mut client = Client::new(location, credentials.into()).await?;
         client.holds_any_content = true;
+        client.separate_small_responses().await?;
         let client = Arc::new(client);
         Ok(Self { client })
     }

@@ -2,12 +2,14 @@
 //! must belong to the same version of the object, and the length must be that of a listing.
 
 use super::{ListedObject, ObjectBucket, ObjectError, ObjectInfo, metadata::total_len};
-use crate::bucket::answer::ServiceResponse;
+use crate::bucket::{answer::ServiceResponse, http::SMALL_RESPONSE_MAX};
 use bytes::Bytes;
 use reqwest::Method;
 
 /// Maximum number of bytes that one request downloads.
 pub const RANGE_LEN: usize = 4 << 20;
+/// A download that is not small counts as at least this many bytes, which limits the connections with large buffers.
+const LARGE_WEIGHT_MIN: u64 = 384 << 10;
 const WRONG_RANGE: &str = "the service does not return the requested byte range";
 
 /// A download that matches its listing, or the description of the mismatch.
@@ -19,6 +21,16 @@ pub struct Download {
     pub info: ObjectInfo,
     /// Its first bytes, up to [`RANGE_LEN`].
     pub first: Bytes,
+}
+
+impl ListedObject {
+    /// The number of bytes that [`ObjectBucket::download`] counts as in a [`crate::TransferLimit`].
+    pub fn download_weight(&self) -> u64 {
+        if self.size <= SMALL_RESPONSE_MAX as u64 {
+            return self.size;
+        }
+        self.size.clamp(LARGE_WEIGHT_MIN, RANGE_LEN as u64)
+    }
 }
 
 impl ObjectBucket {
@@ -63,7 +75,8 @@ impl ObjectBucket {
     async fn start(&self, listed: &ListedObject, accepts_encodings: bool) -> Result<Matched, ObjectError> {
         // A small object is requested without a range, because an empty one has no valid range.
         let range = (listed.size > RANGE_LEN as u64).then_some((0, RANGE_LEN));
-        let response = self.get(&listed.key, range, accepts_encodings).await?;
+        let len_max = listed.size.min(RANGE_LEN as u64) as usize;
+        let response = self.get(&listed.key, range, len_max, accepts_encodings).await?;
         let mut info = ObjectInfo::of(&response, self.is_azure());
         info.accepts_encodings = accepts_encodings;
         // A proxy breaks off if it tries to decompress a range.
@@ -99,7 +112,9 @@ impl ObjectBucket {
         offset: u64,
     ) -> Result<Bytes, ObjectError> {
         let len = info.size.saturating_sub(offset).clamp(1, RANGE_LEN as u64) as usize;
-        let response = self.get(key, Some((offset, len)), info.accepts_encodings).await?;
+        let response = self
+            .get(key, Some((offset, len)), len, info.accepts_encodings)
+            .await?;
         match response.status {
             404 | 416 => Err(ObjectError::Changed),
             _ if !response.is_success() => Err(self.explain(key, &response).await),
@@ -116,10 +131,11 @@ impl ObjectBucket {
         &self,
         key: &str,
         range: Option<(u64, usize)>,
+        len_max: usize,
         accepts_encodings: bool,
     ) -> Result<ServiceResponse, ObjectError> {
         let mut request = self.read_request(Method::GET, key, accepts_encodings)?;
-        (request.response_max, request.may_fail_per_object) = (RANGE_LEN, true);
+        (request.response_max, request.may_fail_per_object) = (len_max, true);
         request.reports_broken_body = true;
         if let Some((offset, len)) = range {
             let last = offset.saturating_add(len as u64 - 1);
@@ -164,4 +180,56 @@ impl ObjectBucket {
 /// Whether a transient failure may persist for one object, because it is damaged or a proxy does not forward its key.
 fn may_concern_one_object(response: &ServiceResponse) -> bool {
     response.status == 500 || response.is_foreign()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bucket::access::CredentialSource;
+    use std::{
+        io::{BufRead as _, BufReader, Write as _},
+        net::{TcpListener, TcpStream},
+        thread,
+    };
+
+    fn object(size: usize) -> ListedObject {
+        ListedObject {
+            key: size.to_string(),
+            size: size as u64,
+            ..ListedObject::default()
+        }
+    }
+
+    /// Serves objects whose keys are their sizes. The entity tag is the number of the connection.
+    fn serve(connection: usize, mut stream: &TcpStream) {
+        let mut size: usize = 0;
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            if let Some(rest) = line.strip_prefix("GET /b/") {
+                size = rest.split_once(' ').unwrap().0.parse().unwrap();
+            } else if line.is_empty() {
+                let head = format!("HTTP/1.1 200 OK\r\netag: {connection}\r\ncontent-length: {size}\r\n\r\n");
+                stream.write_all((head + &"x".repeat(size)).as_bytes()).unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn small_and_large_downloads_share_no_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        thread::spawn(move || {
+            for (connection, stream) in listener.incoming().enumerate() {
+                thread::spawn(move || serve(connection, &stream.unwrap()));
+            }
+        });
+        let keys = format!("endpoint = 'http://{address}'\naccess_key_id = 'a'\nsecret_access_key = 'b'\n");
+        let credentials = CredentialSource::Text(keys.into());
+        let bucket = ObjectBucket::new("s3://b", credentials).await.unwrap();
+        let connection_for = async |size: usize| bucket.download(&object(size)).await.unwrap().info.etag;
+
+        let large = connection_for(SMALL_RESPONSE_MAX + 1).await;
+        for size in [0, 1, SMALL_RESPONSE_MAX] {
+            assert_ne!(connection_for(size).await, large);
+        }
+    }
 }

@@ -12,7 +12,7 @@ use holdfast_proto::v1::Problem;
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::{
     Slot,
-    objects::{Download, ObjectError, RANGE_LEN},
+    objects::{Download, ObjectError},
 };
 use std::{collections::VecDeque, sync::atomic::Ordering};
 
@@ -85,7 +85,7 @@ pub(super) fn run(session: &Session, streams: &mut StreamWriter<'_>, stats: &Sta
             }
             previous => {
                 let slot = loop {
-                    match limit.try_admit(item.object.size.min(RANGE_LEN as u64)) {
+                    match limit.try_admit(item.object.download_weight()) {
                         Some(slot) => break slot,
                         None => copier.finish_oldest(streams)?,
                     }
@@ -261,5 +261,24 @@ impl Copier<'_> {
         let location = self.session.bucket.location();
         let message = format!("none of the objects in {location} could be read: {reason}");
         Err(ObjectError::failed(ErrorKind::Io, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_store::{TRANSFERS_MAX, objects::ListedObject};
+
+    #[test]
+    fn only_small_objects_get_many_connections() {
+        let counts = [96 << 10, 97 << 10, 1 << 20, u64::MAX].map(|size| {
+            let object = ListedObject {
+                size,
+                ..ListedObject::default()
+            };
+            // Beyond their minimum number, transfers share half of the limit.
+            DOWNLOAD_BYTES_MAX / 2 / object.download_weight()
+        });
+        assert_eq!(counts, [TRANSFERS_MAX as u64, 32, 12, 3]);
     }
 }
