@@ -310,8 +310,9 @@ fn launch(start: &Start, data_dir: &DataDir, bin: &Path, log: &Path) -> Result<C
     ));
     // Use a separate process group, so that Ctrl-C does not reach `pg_ctl`, which would stop the server.
     command.process_group(0);
-    // The owner may have no access to this process's working directory.
-    command.current_dir(&start.dir);
+    // The owner may have no access to this process's working directory. The child must not enter this process's own
+    // mount either, because it holds the FUSE device until it executes the program.
+    command.current_dir(data_dir.log_dir().path_of("."));
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     start
         .network

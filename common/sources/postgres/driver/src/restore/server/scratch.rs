@@ -55,6 +55,24 @@ pub struct Stop {
     pub is_inclusive: bool,
 }
 
+impl Stop {
+    /// The server's options for this target, each after a space.
+    ///
+    /// The target is not stored in the data directory, because it changes while that is mounted. A write through the mount
+    /// hangs this process if it is killed meanwhile, and the kernel's cache would hide a write below the mount.
+    fn options(self, until: Until) -> String {
+        let action = if until == Until::Paused {
+            "pause -c hot_standby=on"
+        } else {
+            "promote"
+        };
+        format!(
+            " -c recovery_target_lsn={} -c recovery_target_inclusive={} -c recovery_target_action={action}",
+            self.lsn, self.is_inclusive
+        )
+    }
+}
+
 /// A running temporary server, which is stopped on drop. The caller removes the directory.
 pub struct ScratchServer {
     dir: PathBuf,
@@ -122,7 +140,7 @@ impl ScratchServer {
         let segment_size = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
         let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
         scratch.configure(major, segment_size, None, &extensions)?;
-        scratch.start(job, major, Until::Ready)?;
+        scratch.start(job, major, Until::Ready, None)?;
         Ok(scratch)
     }
 
@@ -216,14 +234,14 @@ impl ScratchServer {
             limits
         });
         scratch.configure(manifest.version, manifest.wal_segment_size, limits, extensions)?;
-        if let Some(stop) = stop {
-            scratch.set_target(stop, until)?;
+        if stop.is_some() {
+            scratch.remove_target()?;
         }
         if let Deferral::OnDemand = deferral {
             scratch.move_wal_out()?;
             scratch.served = Some(Served::mount(&request.dir, &job.snapshot)?);
         }
-        let started = scratch.start(job, manifest.version, until);
+        let started = scratch.start(job, manifest.version, until, stop);
         scratch.is_paused = started.map_err(|error| scratch.explain(error))? == ServerState::Reading;
         if stop.is_none() {
             scratch.replayed_until = restored.told(backup).replayed.map(|replayed| replayed.until);
@@ -265,8 +283,7 @@ impl ScratchServer {
     pub fn advance(&mut self, job: &RestoreJob<'_>, major: u32, stop: Stop) -> Result<()> {
         // A clean shutdown makes a restartpoint, so only the WAL since the last checkpoint is replayed again.
         running::stop(self.open_for_reading()?.fd(), &self.data_dir(), major)?;
-        self.set_target(stop, Until::Paused)?;
-        let started = self.start(job, major, Until::Paused);
+        let started = self.start(job, major, Until::Paused, Some(stop));
         self.is_paused = started.map_err(|error| self.explain(error))? == ServerState::Reading;
         Ok(())
     }
@@ -441,31 +458,31 @@ impl ScratchServer {
         )
     }
 
-    /// Replaces the recovery target.
-    fn set_target(&self, stop: Stop, until: Until) -> Result<()> {
+    /// Removes the recovery target from the settings, because PostgreSQL refuses to start with two.
+    fn remove_target(&self) -> Result<()> {
         let data = self.open_data_dir()?;
         let text = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
         let mut file = SettingsFile::parse(&text).map_err(invalid_settings)?;
         file.remove(|name| name.starts_with("recovery_target") && name != "recovery_target_timeline");
-        let pauses = until == Until::Paused;
-        for (name, value) in [
-            ("recovery_target_lsn", stop.lsn.to_string()),
-            ("recovery_target_inclusive", stop.is_inclusive.to_string()),
-            (
-                "recovery_target_action",
-                if pauses { "pause" } else { "promote" }.to_owned(),
-            ),
-            ("hot_standby", pauses.to_string()),
-        ] {
-            file.set(name, &value).map_err(invalid_settings)?;
-        }
         data.write(AUTO_SETTINGS, file.render())
     }
 
     /// Starts the configured server, and waits until it has paused or accepts writes.
-    fn start(&self, job: &RestoreJob<'_>, major: u32, until: Until) -> Result<ServerState> {
+    fn start(
+        &self,
+        job: &RestoreJob<'_>,
+        major: u32,
+        until: Until,
+        stop: Option<Stop>,
+    ) -> Result<ServerState> {
         let data = self.open_for_reading()?;
-        let request = self.start_request(major, data.owner().strictest_network(), until);
+        let mut request = self.start_request(major, data.owner().strictest_network(), until);
+        if let Some(stop) = stop {
+            request
+                .options
+                .get_or_insert_default()
+                .push_str(&stop.options(until));
+        }
         let outcome = Starting::begin_in(&request, data)
             .and_then(|starting| starting.wait(|_| !job.options.cancel.load(Ordering::Relaxed)));
         let error = match outcome {
