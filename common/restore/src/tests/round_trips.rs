@@ -1,9 +1,9 @@
 //! Tests that readers need few requests: ten times as much input takes at most twice as many.
 
 use crate::{
-    Difference, Progress, Result, Snapshot, TreeEntry, compare,
+    Difference, Progress, RestoreOptions, Result, Snapshot, TreeEntry, compare,
     events::{self, Findings, scan_files},
-    find, shown,
+    find, restore, shown,
     testing::*,
 };
 use holdfast_core::{ChunkId, SnapshotId};
@@ -64,7 +64,7 @@ fn paths(path: &str, item: &Item) -> Vec<String> {
 }
 
 /// `requests` returns the number of requests for an input of the given size.
-async fn assert_scales(size: usize, requests: impl AsyncFn(usize) -> usize) {
+pub(super) async fn assert_scales(size: usize, requests: impl AsyncFn(usize) -> usize) {
     let few = requests(size).await;
     let many = requests(10 * size).await;
     assert!(
@@ -218,6 +218,22 @@ async fn a_scan_for_deletions_takes_few_requests() {
         let deleted: Vec<_> = damage.map(|lost| (lost.name.as_str(), lost.count)).collect();
         assert_eq!(deleted, [("/t/002", Some((DEPTH * FILES) as u64))]);
         assert!(findings.omissions().is_empty());
+        counts.requests.load(Relaxed)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_restore_takes_few_requests() {
+    assert_scales(15, async |branches| {
+        let item = tree(branches, 0);
+        let (snapshot, counts) = counted(&mut Repo::new(), &[("/t", item.clone())]).await;
+        counts.is_remote.store(true, Relaxed);
+        let to = tempfile::tempdir().unwrap();
+        restore(&snapshot, to.path(), RestoreOptions::default())
+            .await
+            .unwrap();
+        assert_same(&to.path().join("t"), &item);
         counts.requests.load(Relaxed)
     })
     .await;

@@ -1,6 +1,6 @@
 //! Tests of reading streams from a store directory: overlaps, gaps, limits, and a missing or damaged tail.
 
-use super::offline::Cluster;
+use super::{offline::Cluster, round_trips::assert_scales};
 use crate::{
     ExpiredRanges, Journal, JournalFile, JournalRoots, OfflineRepository, RestoreError, Snapshot,
     StreamError, StreamReader, StreamRecords, StreamTail, TailState,
@@ -13,6 +13,7 @@ use holdfast_repo::{
     tail::{TAIL_DIR, TailId, encode_tail},
 };
 use holdfast_store::{DirStore, ObjectName, Store};
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     ops::Range,
@@ -315,19 +316,36 @@ impl JournalRoots for OverlappingRoots {
         if self.lost == Some(number) {
             return Err(RestoreError::NoSuchSnapshot(page));
         }
-        let mut root = self.pages[usize::from(number) - 1].root().clone();
-        root.clear.is_journal = true;
-        Ok(root)
+        Ok(page_root(&self.pages, number))
     }
 }
 
-/// A stream in which page `n` has record `n`.
+fn page_root(pages: &[Snapshot], number: u8) -> Root {
+    let mut root = pages[usize::from(number) - 1].root().clone();
+    root.clear.is_journal = true;
+    root
+}
+
 async fn overlapping_reader(chunk_len: usize, lost: Option<u8>) -> (StreamReader, Arc<Counts>) {
+    let roots = |pages| OverlappingRoots {
+        pages,
+        lost,
+        last_requested: watch::Sender::new(0),
+    };
+    paged_reader(PAGES, chunk_len, roots).await
+}
+
+/// A stream in which page `n` has record `n`.
+async fn paged_reader<R: JournalRoots + 'static>(
+    page_count: u8,
+    chunk_len: usize,
+    roots_of: impl FnOnce(Vec<Snapshot>) -> R,
+) -> (StreamReader, Arc<Counts>) {
     let mut repo = Repo::new();
     repo.chunk_len = chunk_len;
     let mut roots = Vec::new();
     let mut files = BTreeMap::new();
-    for number in 1..=PAGES {
+    for number in 1..=page_count {
         let records = batch(number..number + 1);
         let name = records.range().entry_name();
         let entry = records.encode_entry().unwrap();
@@ -342,12 +360,7 @@ async fn overlapping_reader(chunk_len: usize, lost: Option<u8>) -> (StreamReader
     }
     let (pages, counts) = open_counted(&repo, &roots).await;
     let reader = pages[0].reader().clone();
-    let roots = OverlappingRoots {
-        pages,
-        lost,
-        last_requested: watch::Sender::new(0),
-    };
-    let journal = Journal::new(tail_id().source, files, Arc::new(roots), reader);
+    let journal = Journal::new(tail_id().source, files, Arc::new(roots_of(pages)), reader);
     (journal.streams(), counts)
 }
 
@@ -386,4 +399,50 @@ async fn a_lost_page_is_reported_only_when_reading_reaches_it() {
     records.skip_unreadable();
     assert!(matches!(drain(&mut records).await.1, Some(StreamError::Gap(_))));
     assert_eq!(drain(&mut records).await, (content(21..PAGES + 1), None));
+}
+
+/// Counts serial requests. A request belongs to the round after the last one that the reader has waited for.
+#[derive(Default)]
+struct Rounds {
+    awaited: usize,
+    by_page: BTreeMap<u8, usize>,
+}
+
+struct CountedRoots {
+    pages: Vec<Snapshot>,
+    rounds: Arc<Mutex<Rounds>>,
+}
+
+#[async_trait::async_trait]
+impl JournalRoots for CountedRoots {
+    async fn root(&self, page: SnapshotId) -> crate::Result<Root> {
+        let mut rounds = self.rounds.lock();
+        let round = rounds.awaited + 1;
+        rounds.by_page.insert(page.0[0], round);
+        Ok(page_root(&self.pages, page.0[0]))
+    }
+}
+
+#[tokio::test]
+async fn a_log_takes_few_serial_requests() {
+    assert_scales(8, async |page_count| {
+        let page_count = page_count as u8;
+        let rounds = Arc::new(Mutex::new(Rounds::default()));
+        let roots = |pages| CountedRoots {
+            pages,
+            rounds: Arc::clone(&rounds),
+        };
+        let (reader, _) = paged_reader(page_count, 1 << 20, roots).await;
+        let mut records = reader.read_times(STREAM, 0, u64::MAX);
+        for number in 1..=page_count {
+            let next = records.next().await.unwrap().unwrap();
+            assert_eq!(next.range(), batch(number..number + 1).range());
+            // The runtime has one thread, so this lets the fetches that were started send their requests.
+            tokio::task::yield_now().await;
+            let mut rounds = rounds.lock();
+            rounds.awaited = rounds.awaited.max(rounds.by_page[&number]);
+        }
+        rounds.lock().awaited
+    })
+    .await;
 }
