@@ -26,9 +26,11 @@ pub const BLOB_OVERHEAD: usize = 128;
 /// Estimated size of a chunk that a `Segment::Parts` refers to; the real size is unknown until it is fetched. Most such
 /// chunks are patches of 128 KiB. If they are longer, fewer are fetched at once.
 pub const PART_CHUNK: usize = MIB / 4;
-/// Maximum number of distinct chunks that the `Segment::Parts` of one region refer to, unless a single segment needs
-/// more.
-pub const REGION_PART_CHUNKS: usize = 128;
+/// Maximum size by which such chunks extend one fetch beyond the length of its segments. It is enough for the patches of
+/// one segment.
+pub const PART_BYTES_PER_FETCH: usize = 8 * MIB;
+/// Number of such chunks that are requested together if that fetch has omitted them.
+pub const LATE_PART_CHUNKS: usize = CHUNK_MAX / PART_CHUNK;
 /// Size of the cache of decrypted chunks that neighbouring `Segment::Parts` share.
 pub const PARTS_CACHED: usize = 24 * MIB;
 /// Maximum number of workers, regardless of the number of cores. Additional workers would only wait, because
@@ -80,5 +82,4 @@ pub const PACKS_IN_FLIGHT: usize = 2;
 /// Maximum length of a read that covers several blobs.
 pub const READ_MAX: u64 = 8 * MIB as u64;
 
-const _: () = assert!(REGION_BYTES + CHUNK_MAX <= CONTENT_IN_FLIGHT);
-const _: () = assert!(REGION_BYTES + REGION_PART_CHUNKS * PART_CHUNK <= CONTENT_IN_FLIGHT);
+const _: () = assert!(REGION_BYTES + CHUNK_MAX + PART_BYTES_PER_FETCH <= CONTENT_IN_FLIGHT);

@@ -375,6 +375,8 @@ pub struct Counts {
     pub requests: AtomicUsize,
     pub data: AtomicUsize,
     pub nodes: AtomicUsize,
+    /// The size of the blobs of the largest fetch.
+    pub largest_fetch: AtomicUsize,
     /// Whether the source claims to be remote.
     pub is_remote: AtomicBool,
 }
@@ -388,6 +390,8 @@ struct CountingSource {
 impl CountingSource {
     fn count(&self, found: &[Option<Fetched>]) {
         self.counts.requests.fetch_add(1, Ordering::Relaxed);
+        let bytes = found.iter().flatten().map(|(blob, _)| blob.len()).sum();
+        self.counts.largest_fetch.fetch_max(bytes, Ordering::Relaxed);
         for (blob, _) in found.iter().flatten() {
             // The kind is stored in the blob's header.
             let is_data = blob[7] == 1;

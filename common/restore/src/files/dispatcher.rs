@@ -12,10 +12,7 @@ use super::{
 };
 use crate::{
     BlobOpener, ChunkReader, Fetched, RestoreError, Result,
-    bounds::{
-        BATCH_BYTES, BATCH_DIRS, BATCH_FILES, DISPATCHED_BYTES, PART_CHUNK, REGION_BYTES, REGION_PART_CHUNKS,
-        REWRITE_MIN,
-    },
+    bounds::{BATCH_BYTES, BATCH_DIRS, BATCH_FILES, DISPATCHED_BYTES, REGION_BYTES, REWRITE_MIN},
     files::metadata::{link_groups::HardLinks, link_key::LinkKey},
     pool::Pool,
     read::{content::SegmentReader, file_segments, tree::memory_len, walk::Visitor},
@@ -23,7 +20,7 @@ use crate::{
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind, Segment};
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::sync::Semaphore;
@@ -183,11 +180,10 @@ impl<'p> Dispatcher<'p> {
             return Ok(false);
         }
         let mut segments: Vec<Segment> = Vec::new();
-        let (mut bytes, mut segment_count) = (0, 0);
+        let mut segment_count = 0;
         let outcome = file_segments::visit(opener, content, entry.size(), &mut |_, segment: Segment| {
             segment_count += 1;
             if segment_count <= IDS_PER_QUERY {
-                bytes += memory_len(&segment);
                 segments.push(segment);
             }
             Ok(())
@@ -198,7 +194,6 @@ impl<'p> Dispatcher<'p> {
                 dir: Arc::clone(dir),
                 entry: entry.clone(),
                 segments,
-                bytes,
             })?,
             Err(error) => dir.abandon_entry(entry, error)?,
         }
@@ -313,18 +308,11 @@ impl<'p> Dispatcher<'p> {
         let mut region = Region::default();
         let pool = self.pool;
         let push = |region: &mut Region| {
-            let Region {
-                segments,
-                start,
-                bytes,
-                part_chunks,
-            } = std::mem::take(region);
+            let Region { segments, start, .. } = std::mem::take(region);
             pool.push(Task::Region {
                 file: Arc::clone(&file),
                 offset: start,
                 segments,
-                // The chunks behind `Segment::Parts` have unknown sizes, so an estimate is reserved for each.
-                bytes: bytes + part_chunks.len() * PART_CHUNK,
             })
         };
         let outcome = file_segments::visit(opener, content, entry.size(), &mut |offset, segment: Segment| {
@@ -348,19 +336,12 @@ struct Region {
     segments: Vec<Segment>,
     start: u64,
     bytes: usize,
-    /// The chunks that the region's `Segment::Parts` refer to.
-    part_chunks: HashSet<ChunkId>,
 }
 
 impl Region {
     fn can_add(&self, segment: &Segment) -> bool {
-        let new_chunks = part_chunks_of(segment)
-            .filter(|id| !self.part_chunks.contains(id))
-            .count();
         self.segments.is_empty()
-            || (self.bytes + memory_len(segment) <= REGION_BYTES
-                && self.segments.len() < IDS_PER_QUERY
-                && self.part_chunks.len() + new_chunks <= REGION_PART_CHUNKS)
+            || (self.bytes + memory_len(segment) <= REGION_BYTES && self.segments.len() < IDS_PER_QUERY)
     }
 
     fn add(&mut self, offset: u64, segment: Segment) {
@@ -368,17 +349,8 @@ impl Region {
             self.start = offset;
         }
         self.bytes += memory_len(&segment);
-        self.part_chunks.extend(part_chunks_of(&segment));
         self.segments.push(segment);
     }
-}
-
-fn part_chunks_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
-    let parts = match segment {
-        Segment::Parts(parts) => parts.chunks(),
-        Segment::Whole(_) | Segment::Hole(_) => Vec::new(),
-    };
-    parts.into_iter()
 }
 
 impl Visitor for Dispatcher<'_> {

@@ -9,7 +9,7 @@ use crate::{
     ChunkReader, Fetched, Result,
     files::content::staging::Staging,
     pool::Pool,
-    read::content::{PartsCache, SegmentReader},
+    read::content::{PartsCache, SegmentReader, fetch_len},
 };
 use holdfast_core::ChunkId;
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind, Segment};
@@ -68,11 +68,12 @@ impl WrittenFile {
     }
 }
 
-/// A unit of work for one worker. `bytes` is the memory that the task reserves for its content.
+/// A unit of work for one worker.
 pub(super) enum Task {
     /// A batch of small files.
     Files {
         files: Vec<(Arc<Dir>, Entry)>,
+        /// The memory that the task reserves for its content.
         bytes: usize,
         /// The blobs that were read ahead, and the reservation of their memory.
         fetched: HashMap<ChunkId, Fetched>,
@@ -83,14 +84,12 @@ pub(super) enum Task {
         dir: Arc<Dir>,
         entry: Entry,
         segments: Vec<Segment>,
-        bytes: usize,
     },
     /// A region of a large file.
     Region {
         file: Arc<BigFile>,
         offset: u64,
         segments: Vec<Segment>,
-        bytes: usize,
     },
 }
 
@@ -130,16 +129,11 @@ impl Worker {
                 let _reservation = pool.reserve(bytes);
                 self.write_batch(files, fetched, pool)
             }
-            Task::Replace {
-                dir,
-                entry,
-                segments,
-                bytes,
-            } => {
+            Task::Replace { dir, entry, segments } => {
                 if self.reuse_if_identical(&dir, &entry, &segments) {
                     return Ok(());
                 }
-                let _reservation = pool.reserve(bytes);
+                let _reservation = pool.reserve(fetch_len(&segments));
                 match BigFile::open_temporary(&dir, &entry) {
                     Ok(file) => {
                         let outcome = self.write_region(&file, 0, &segments);
@@ -153,9 +147,8 @@ impl Worker {
                 file,
                 offset,
                 segments,
-                bytes,
             } => {
-                let _reservation = pool.reserve(bytes);
+                let _reservation = pool.reserve(fetch_len(&segments));
                 let outcome = self.write_region(&file, offset, &segments);
                 outcome.or_else(|error| file.fail(error))
             }

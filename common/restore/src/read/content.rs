@@ -3,14 +3,14 @@
 
 use crate::{
     BlobOpener, ChunkReader, Fetched, Result,
-    bounds::{BLOB_OVERHEAD, CONTENT_IN_FLIGHT, PART_CHUNK, PARTS_CACHED},
+    bounds::{BLOB_OVERHEAD, LATE_PART_CHUNKS, PART_BYTES_PER_FETCH, PART_CHUNK, PARTS_CACHED},
     read::tree::memory_len,
 };
-use holdfast_core::ChunkId;
-use holdfast_repo::{BlockHashes, ChunkRef, Extent, Parts, RepoError, Segment};
+use holdfast_core::{ChunkId, limits::SEGMENT_CHUNKS_MAX};
+use holdfast_repo::{BlockHashes, ChunkRef, Extent, Parts, RepoError, Segment, blob::BLOB_MAX};
 use parking_lot::Mutex;
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{HashMap, HashSet, VecDeque},
     sync::Arc,
 };
 
@@ -21,6 +21,20 @@ pub(crate) fn chunks_of(segment: &Segment) -> Vec<ChunkId> {
         Segment::Parts(parts) => parts.chunks(),
         Segment::Hole(_) => Vec::new(),
     }
+}
+
+/// The maximum size of the blobs that [`SegmentReader::fetch`] returns for these segments.
+pub(crate) fn fetch_len<'s>(segments: impl IntoIterator<Item = &'s Segment>) -> usize {
+    let mut content_len = 0;
+    let mut part_chunks = 0;
+    for segment in segments {
+        content_len += memory_len(segment) + BLOB_OVERHEAD;
+        // One of the chunks is usually an old version of the whole segment, and the others are small.
+        if let Segment::Parts(parts) = segment {
+            part_chunks += parts.chunks().len();
+        }
+    }
+    content_len + PART_BYTES_PER_FETCH.min(part_chunks * (PART_CHUNK + BLOB_OVERHEAD))
 }
 
 /// A cache of the decrypted chunks from which segments are assembled. Neighbouring segments use the same chunks, so all
@@ -80,30 +94,31 @@ impl SegmentReader {
         &mut self.opener
     }
 
-    /// Fetches the uncached chunks that the segments need. If the chunks are larger than estimated, the rest are
-    /// fetched individually when they are read.
+    /// Fetches the uncached chunks that the segments need, up to [`fetch_len`]. The rest are fetched when they are read.
     pub fn fetch<'s>(
         &self,
-        segments: impl IntoIterator<Item = &'s Segment>,
+        segments: impl IntoIterator<Item = &'s Segment> + Clone,
     ) -> Result<HashMap<ChunkId, Fetched>> {
-        let mut expected = 0;
         let mut ids = Vec::new();
-        for segment in segments {
-            if let Segment::Whole(chunk) = segment {
-                expected += chunk.len as usize + BLOB_OVERHEAD;
-                ids.push(chunk.id);
-                continue;
-            }
-            // One of the chunks is usually an old version of the whole segment, and the others are small.
-            expected += memory_len(segment);
-            for id in chunks_of(segment) {
-                if self.cache.get(&id).is_none() {
-                    expected += PART_CHUNK + BLOB_OVERHEAD;
-                    ids.push(id);
+        let mut seen = HashSet::new();
+        // A controller also sends the blobs that exceed the limit, so only those that are likely to fit are requested.
+        let mut ids_max = SEGMENT_CHUNKS_MAX;
+        for segment in segments.clone() {
+            ids_max += 1;
+            match segment {
+                Segment::Whole(chunk) => ids.push(chunk.id),
+                Segment::Parts(parts) => {
+                    let uncached = parts
+                        .chunks()
+                        .into_iter()
+                        .filter(|id| self.cache.get(id).is_none());
+                    ids.extend(uncached.filter(|id| seen.insert(*id)));
                 }
+                Segment::Hole(_) => {}
             }
         }
-        self.opener.fetch_within(ids, expected.min(CONTENT_IN_FLIGHT))
+        ids.truncate(ids_max);
+        self.opener.fetch_within(ids, fetch_len(segments))
     }
 
     /// Reads a segment's content into `raw`. For a hole, `raw` is left empty.
@@ -147,11 +162,25 @@ impl SegmentReader {
         };
         hashes.resize(raw, parts.len() as usize);
         // Process one chunk at a time: together they may be many times larger than the segment.
-        for id in parts.chunks().into_iter().filter(|id| Some(*id) != base) {
+        let mut ids = parts.chunks();
+        ids.retain(|id| Some(*id) != base);
+        let mut late = HashMap::new();
+        for (index, &id) in ids.iter().enumerate() {
             let content = match self.cache.get(&id) {
                 Some(content) => content,
                 None => {
-                    let content = Arc::new(self.opener.open_any_data(id, fetched.get(&id))?);
+                    if !fetched.contains_key(&id) && !late.contains_key(&id) {
+                        // These blobs take no more memory than a single one may.
+                        late.clear();
+                        let is_absent =
+                            |id: &ChunkId| !fetched.contains_key(id) && self.cache.get(id).is_none();
+                        let absent = ids[index..].iter().copied().filter(is_absent);
+                        late = self
+                            .opener
+                            .fetch_within(absent.take(LATE_PART_CHUNKS), BLOB_MAX)?;
+                    }
+                    let blob = fetched.get(&id).or(late.get(&id));
+                    let content = Arc::new(self.opener.open_any_data(id, blob)?);
                     self.cache.put(id, &content);
                     content
                 }

@@ -6,7 +6,7 @@ use crate::{
     path::PathLink,
     pool::{Pool, worker_count},
     read::{
-        content::{PartsCache, SegmentReader},
+        content::{PartsCache, SegmentReader, fetch_len},
         file_segments::{self, SegmentVisitor},
         walk::{self, Visitor},
         wanted::Wanted,
@@ -127,7 +127,7 @@ fn verify_trees(
     let threads = worker_count();
     let cache = Arc::new(PartsCache::default());
     let work = |state: &mut (SegmentReader, Vec<u8>), batch: Batch, pool: &Pool<'_, Batch>| {
-        let _reservation = pool.reserve(batch.iter().map(|(segment, _)| segment.len() as usize).sum());
+        let _reservation = pool.reserve(fetch_len(batch.iter().map(|(segment, _)| segment)));
         verify_batch(state, batch, &counters, progress)
     };
     Pool::run(

@@ -1,8 +1,13 @@
 //! Tests of assembling segments from parts of chunks.
 
-use crate::{Result, Snapshot, read::content::SegmentReader, testing::*};
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _};
-use holdfast_repo::{Extent, Parts, Segment};
+use crate::{
+    Result, Snapshot,
+    bounds::{PART_BYTES_PER_FETCH, REGION_BYTES},
+    read::content::SegmentReader,
+    testing::*,
+};
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, limits::SEGMENT_CHUNKS_MAX};
+use holdfast_repo::{EntryKind, Extent, FileBuilder, Parts, Segment, Strategy};
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 const OLD_LEN: usize = 1 << 20;
@@ -97,4 +102,53 @@ async fn another_copy_replaces_a_corrupt_old_chunk() {
         outcome.unwrap();
         assert!(raw == content);
     }
+}
+
+/// A file of two segments, each with the maximum number of patches of its own. Also returns the content.
+fn heavily_patched_file(repo: &mut Repo) -> (Item, Vec<u8>) {
+    const EXTENT_LEN: usize = OLD_LEN / SEGMENT_CHUNKS_MAX;
+    let mut builder = FileBuilder::default();
+    let mut expected = Vec::new();
+    for first_seed in [0, SEGMENT_CHUNKS_MAX] {
+        let start = expected.len();
+        let mut extents = Vec::new();
+        for seed in first_seed..first_seed + SEGMENT_CHUNKS_MAX {
+            let patch = noise(seed as u8, 128 << 10);
+            expected.extend_from_slice(&patch[..EXTENT_LEN]);
+            extents.push(Extent {
+                chunk: repo.chunk(&patch).id,
+                offset: 0,
+                len: EXTENT_LEN as u32,
+            });
+        }
+        let hash = repo.keys.data_id(&expected[start..]);
+        builder
+            .push(&repo.keys, Segment::Parts(Parts { hash, extents }))
+            .unwrap();
+    }
+    let (content, nodes) = builder.finish(&repo.keys).unwrap();
+    for node in nodes {
+        repo.node(node);
+    }
+    let kind = EntryKind::File {
+        size: expected.len() as u64,
+        strategy: Strategy::ContentDefined,
+        content,
+    };
+    (Item::Raw(kind), expected)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_heavily_patched_file_takes_few_and_bounded_fetches() {
+    let mut repo = Repo::new();
+    let (item, expected) = heavily_patched_file(&mut repo);
+    let (snapshot, counts) = counted(&mut repo, &[("/f", item)]).await;
+    let this = snapshot.clone();
+    let reading = snapshot
+        .reader()
+        .blocking(move |opener| this.read_small(opener, b"/f", usize::MAX));
+    assert!(reading.await.unwrap() == Some(expected));
+    assert!(counts.largest_fetch.load(Relaxed) <= REGION_BYTES + PART_BYTES_PER_FETCH);
+    // The node, the first segment's patches, and those of the second in four groups.
+    assert_eq!(counts.requests.load(Relaxed), 6);
 }

@@ -16,7 +16,7 @@ use holdfast_core::{
     fault::{self, conflict, invalid},
     message,
 };
-use holdfast_repo::EntryKind;
+use holdfast_repo::{Content, EntryKind};
 use holdfast_restore::{Snapshot, names, shown};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use std::{
@@ -31,20 +31,25 @@ const PIECE_LEN: usize = 256 * 1024;
 const PIECES_QUEUED: usize = 4;
 /// Maximum number of concurrent downloads. Each holds a thread and a region of the file.
 const DOWNLOADS_MAX: usize = 8;
-/// An archive counts as this many downloads. With the nodes and the content that it reads ahead, it can take 100 MiB.
+/// An archive counts as this many downloads. With the nodes and the content that it reads ahead, it can take 110 MiB.
 const ARCHIVE_WEIGHT: u32 = 4;
+/// The same for a file with a node of its own. With the patches that it fetches and caches, it can take 55 MiB.
+const LARGE_FILE_WEIGHT: u32 = 2;
 static DOWNLOADS: Semaphore = Semaphore::const_new(DOWNLOADS_MAX);
 
 /// How long a response waits for its first piece, so that an early failure becomes an error page.
 const FIRST_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply {
-    let (snapshot, permit) = open(&page, &location, 1).await?;
+    let (snapshot, mut permit) = open(&page, &location, 1).await?;
     let path = location.path();
-    let EntryKind::File { size, .. } = snapshot.lookup(&path).await?.entry.kind else {
+    let EntryKind::File { size, content, .. } = snapshot.lookup(&path).await?.entry.kind else {
         let refusal = invalid(format!("{} is not a regular file.", shown(&path)));
         return Err(refusal.with_hint("Restore it instead.").into());
     };
+    if matches!(content, Content::Node(_)) {
+        permit.merge(admit(LARGE_FILE_WEIGHT - 1)?);
+    }
     let name = names(&path).pop().unwrap_or_default();
     let write = |writer| async move {
         let _permit = permit;
@@ -83,15 +88,19 @@ pub(super) async fn directory(page: Page, Query(location): Query<Location>) -> R
     respond(name, None, write).await
 }
 
+fn admit(weight: u32) -> Result<SemaphorePermit<'static>, Fault> {
+    DOWNLOADS.try_acquire_many(weight).map_err(|_| {
+        conflict("Too many downloads are already running.")
+            .with_hint("Wait for one to finish, or cancel one in the browser.")
+    })
+}
+
 async fn open(
     page: &Page,
     location: &Location,
     weight: u32,
 ) -> Result<(Snapshot, SemaphorePermit<'static>), Fault> {
-    let permit = DOWNLOADS.try_acquire_many(weight).map_err(|_| {
-        conflict("Too many downloads are already running.")
-            .with_hint("Wait for one to finish, or cancel one in the browser.")
-    })?;
+    let permit = admit(weight)?;
     let cluster = page.cluster().for_request();
     let row = location.resolve(&cluster).await?;
     // Open separate connections, so that a stalled download does not delay other pages.
