@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Checks format, lints, the manual and dependencies. Sourced by integration/run.sh.
 
-# The intended length of the manual without docs/reference, and the limit for its guide.
-readonly MANUAL_WORDS_AIM=65000 GUIDE_WORDS_MAX=10000
+# The limits for the manual without docs/reference, and for its guide.
+readonly MANUAL_WORDS_MAX=65000 GUIDE_WORDS_MAX=10000
 
 run_lints() {
     need_rust_component fmt rustfmt
@@ -93,7 +93,7 @@ check_manual() {
         not_tested "site" "mdbook could not be installed with micromamba"
     fi
     step "length of the guide" check_words "$GUIDE_WORDS_MAX" docs/install.md docs/first-day.md docs/guide
-    check_words "$MANUAL_WORDS_AIM" docs || echo "The manual is longer than intended. This is not an error."
+    step "length of the manual" check_words "$MANUAL_WORDS_MAX" docs
 }
 
 check_contents() {
