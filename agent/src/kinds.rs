@@ -1,5 +1,5 @@
 //! Selects the driver for each source kind that this agent supports. See
-//! `docs/design/adding-a-source.md`.
+//! `common/sources/README.md`.
 
 use crate::check_config::CHECKS;
 use holdfast_core::Result;

@@ -4,7 +4,7 @@
 //!
 //! **Architecture invariants.** Only an in-sync member becomes active. Packs are mirrored before they are registered. A
 //! member accepts no mirrored write until its own tenure has stopped completely. No member deletes objects on another:
-//! in-sync members follow the catalog's tombstones. See `docs/design/cluster.md`.
+//! in-sync members follow the catalog's tombstones. See `controller/CLUSTER.md`.
 
 mod bucket;
 mod failover;

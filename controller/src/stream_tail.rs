@@ -5,7 +5,7 @@
 //!
 //! **Architecture invariants.** A frame is removed only when the catalog shows that a stored page covers it, or that it has
 //! expired. A file that this catalog has never known is not deleted. A damaged file is never presented as complete. See
-//! `docs/design/cluster.md`.
+//! `controller/CLUSTER.md`.
 
 mod coverage;
 mod file;

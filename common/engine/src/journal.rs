@@ -1,4 +1,4 @@
-//! Writing to the journals of sources: sessions, pages of files, and streams. See `docs/design/journals.md`.
+//! Writing to the journals of sources: sessions, pages of files, and streams. See `common/engine/JOURNALS.md`.
 
 mod buffer;
 mod incoming;

@@ -1,4 +1,4 @@
-//! What the source kinds implement and share. See `docs/design/adding-a-source.md`.
+//! What the source kinds implement and share. See `common/sources/README.md`.
 
 pub mod ancestors;
 pub mod hooks;

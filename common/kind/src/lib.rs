@@ -1,5 +1,5 @@
 //! Describes a source kind with data and pure functions. Shared code asks a kind's [`Descriptor`] instead of comparing
-//! its name. See `docs/design/adding-a-source.md`.
+//! its name. See `common/sources/README.md`.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
 //! A member's tasks for a primary bucket: the leader claims it and confirms each new object there, and followers test
-//! that they could take over. See `docs/design/bucket.md`.
+//! that they could take over. See `controller/PRIMARY-BUCKET.md`.
 
 pub(super) mod migration;
 

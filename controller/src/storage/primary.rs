@@ -1,5 +1,5 @@
 //! The primary store: this member's directory or the cluster's bucket, as the catalog specifies at the time of each
-//! call. See `docs/design/bucket.md`.
+//! call. See `controller/PRIMARY-BUCKET.md`.
 //!
 //! **Architecture invariants.** A pack or root object is deleted from the bucket only after its tombstone is committed.
 //! Only the holder of the greatest claim writes to the bucket.

@@ -2,7 +2,8 @@
 //!
 //! An *incident* is a series of *steps*. A scratch server shows the *states* before and after each step, and their
 //! differences are exactly the incident's work. [`Capture`] reduces them to net changes in files, and [`Changes`] reverts
-//! those on the *target* in one transaction, apart from the batches that fill a large column. docs/design/undo.md gives the reasons.
+//! those on the *target* in one transaction, apart from the batches that fill a large column.
+//! `common/sources/dump/UNDO.md` gives the reasons.
 
 mod bulk;
 mod capture;

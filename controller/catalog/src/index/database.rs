@@ -3,7 +3,8 @@
 //! The index maps each chunk to its locations in packs. To keep the rows short, packs and vaults are identified by
 //! 32-bit numbers that the index assigns, instead of by their IDs.
 //!
-//! "Chunk index" in `docs/design/catalog.md` explains the choice of fjall. Changes are not synced individually. After
+//! "Chunk index" in `controller/catalog/DESIGN.md` explains the choice of fjall.
+//! Changes are not synced individually. After
 //! a power cut the newest packs may be missing, together with their rows in the pack tables. They are indexed again at
 //! startup.
 

@@ -4,7 +4,7 @@
 //! the two sides of a forced failover, a controller and its clone, or a lost cluster and its replacement.
 //!
 //! A tenure that cannot write its claim can still read. If it *suspends* the greatest claim, nobody acknowledges a backup
-//! under that claim any more, and the tenure may also delete. `docs/design/bucket.md` has the argument.
+//! under that claim any more, and the tenure may also delete. `controller/PRIMARY-BUCKET.md` has the argument.
 
 use super::Bucket;
 use crate::{

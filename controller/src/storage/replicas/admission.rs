@@ -1,5 +1,5 @@
 //! The admission test, which a location passes whenever it becomes a store, or a store gets a new address or new
-//! credentials. See `docs/design/storage.md`.
+//! credentials. See `common/store/DESIGN.md`.
 
 use super::{
     StoreSet, blocking, directory,

@@ -1,5 +1,5 @@
 //! The settings and the descriptor of the source kind `example`, which protects an append-only file. Only test builds
-//! contain it. `docs/design/adding-a-source.md` explains it step by step.
+//! contain it. `common/sources/README.md` explains it step by step.
 
 #![forbid(unsafe_code)]
 
