@@ -12,6 +12,7 @@
 //!   is loaded, the size of each file takes precedence over it.
 //! - After a failed sync or a failed cached write, the kernel may have discarded the unwritten pages. Nothing more is
 //!   recorded then, and no file can be opened, read or synced, so that old content is never taken for new.
+//!   The mount's user can be stopped before it sees the first of these refusals.
 
 mod deferred_file;
 mod filesystem;

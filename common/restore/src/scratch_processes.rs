@@ -120,6 +120,24 @@ pub fn stop(dir: &Path) -> io::Result<()> {
     stop_matching(dir, Signal::QUIT, &ProcessInfo::is_database_program_in)
 }
 
+/// Kills the database programs that run in the resolved directory `dir`. It neither accesses the directory nor waits for
+/// their exit, so the mount that they use can call it while it holds their requests.
+pub fn kill(dir: &Path) -> io::Result<()> {
+    let matches: ProcessFilter<'_> = &ProcessInfo::is_database_program_in;
+    let mut killed = BTreeSet::new();
+    // A process may have forked since it was listed.
+    loop {
+        let mut running = matching_pids(dir, matches)?;
+        running.retain(|pid| killed.insert(pid.as_raw_nonzero()));
+        if running.is_empty() {
+            return Ok(());
+        }
+        for pid in running {
+            signal_if_matching(pid, dir, Signal::KILL, matches);
+        }
+    }
+}
+
 /// Stops every process whose working directory is in `dir`, or that has the [`Mark`] of `dir`.
 pub fn stop_all(dir: &Path) -> io::Result<()> {
     let mark = match Mark::of(dir) {
@@ -271,13 +289,16 @@ mod tests {
         // Any program with this name matches.
         let program = dir.path().join("postgres");
         fs::copy("/bin/sleep", &program).unwrap();
-        let mut child = Command::new(&program)
-            .arg("100")
-            .current_dir(dir.path())
-            .spawn()
-            .unwrap();
-        let waiter = thread::spawn(move || child.wait().unwrap());
-        stop(dir.path()).unwrap();
-        assert!(!waiter.join().unwrap().success());
+        let ways: [fn(&Path) -> io::Result<()>; 2] = [stop, kill];
+        for end in ways {
+            let mut child = Command::new(&program)
+                .arg("100")
+                .current_dir(dir.path())
+                .spawn()
+                .unwrap();
+            let waiter = thread::spawn(move || child.wait().unwrap());
+            end(&dir.path().canonicalize().unwrap()).unwrap();
+            assert!(!waiter.join().unwrap().success());
+        }
     }
 }

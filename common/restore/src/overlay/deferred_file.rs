@@ -23,7 +23,7 @@ use std::{
         unix::fs::FileExt as _,
     },
     sync::{
-        Arc, OnceLock,
+        Arc, Once, OnceLock,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
@@ -42,6 +42,9 @@ pub struct Pages {
     maps: Mutex<File>,
     /// Why written data may have been lost.
     loss: OnceLock<String>,
+    on_loss: Box<dyn Fn() + Send + Sync>,
+    /// Complete once `on_loss` has returned.
+    loss_handled: Once,
     last_error: Mutex<Option<String>>,
     keeps_fetched: bool,
     /// The number of reads and writes through the mount.
@@ -53,11 +56,20 @@ pub struct Pages {
 impl Pages {
     /// With `keeps_fetched`, the data that a read has fetched is stored in its file. Otherwise it is only cached, so
     /// reading needs no disk space.
-    pub fn new(reader: RangeReader, maps: File, keeps_fetched: bool) -> Self {
+    ///
+    /// `on_loss` is called at the first lost write, before that or any later request fails. It must not wait for the mount.
+    pub fn new(
+        reader: RangeReader,
+        maps: File,
+        keeps_fetched: bool,
+        on_loss: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
         Self {
             reader,
             maps: Mutex::new(maps),
             loss: OnceLock::new(),
+            on_loss: Box::new(on_loss),
+            loss_handled: Once::new(),
             last_error: Mutex::default(),
             keeps_fetched,
             requests: AtomicU64::new(0),
@@ -72,7 +84,11 @@ impl Pages {
 
     /// Whether a sync or a cached write has failed. The directory must then be mounted again.
     pub fn has_lost_writes(&self) -> bool {
-        self.loss.get().is_some()
+        let has_lost = self.loss.get().is_some();
+        if has_lost {
+            self.loss_handled.wait();
+        }
+        has_lost
     }
 
     /// Why fetches are waiting, why the last one failed, or why writes were lost.
@@ -84,13 +100,11 @@ impl Pages {
     }
 
     pub(super) fn record_loss(&self, error: &io::Error) {
-        if self
-            .loss
-            .set(format!("cannot write to the disk: {error}"))
-            .is_ok()
-        {
+        let _ = self.loss.set(format!("cannot write to the disk: {error}"));
+        self.loss_handled.call_once(|| {
+            (self.on_loss)();
             tracing::error!(%error, "cannot write to the disk");
-        }
+        });
     }
 
     pub(super) fn refuse_after_loss(&self) -> io::Result<()> {

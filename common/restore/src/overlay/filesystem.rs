@@ -54,6 +54,8 @@ pub enum Writes {
     /// Once the kernel has cached it, if possible. The kernel sends it at the latest when the file is synced or closed,
     /// and may split a page between two requests. No file may be modified below the mount, except by a fetch.
     Cached,
+    /// Like `Cached`, except in directories with this name. There, a full disk fails only the writer.
+    CachedExcept(&'static [u8]),
 }
 
 /// The name, the type and the inode of each entry of a directory.
@@ -103,6 +105,18 @@ impl OverlayFs {
         self.last_handle.fetch_add(1, Relaxed) + 1
     }
 
+    /// All handles of a file must get the same flags, because old kernels do not keep the two kinds coherent.
+    fn open_flags(&self, ino: u64) -> FopenFlags {
+        if let Writes::CachedExcept(dir) = self.writes
+            && let Ok(path) = self.overlay.path(ino)
+            && path.split(|byte| *byte == b'/').any(|name| name == dir)
+        {
+            FopenFlags::FOPEN_DIRECT_IO
+        } else {
+            FopenFlags::FOPEN_KEEP_CACHE
+        }
+    }
+
     fn create_entry(
         &self,
         owner: Owner,
@@ -138,7 +152,7 @@ impl Filesystem for OverlayFs {
         let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
         // The kernel would fetch the rest of a larger memory page before each write to it.
         let fits_page = u64::try_from(rustix::param::page_size()).is_ok_and(|size| size <= PAGE);
-        if self.writes == Writes::Cached
+        if self.writes != Writes::Immediate
             && fits_page
             && config.add_capabilities(InitFlags::FUSE_WRITEBACK_CACHE).is_ok()
         {
@@ -288,7 +302,7 @@ impl Filesystem for OverlayFs {
                 &attributes,
                 Generation(0),
                 FileHandle(0),
-                FopenFlags::FOPEN_KEEP_CACHE,
+                self.open_flags(attributes.ino.0),
             ),
             Err(error) => reply.error(errno(&error)),
         }
@@ -332,7 +346,7 @@ impl Filesystem for OverlayFs {
             return reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO);
         }
         match self.overlay.open(ino) {
-            Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
+            Ok(()) => reply.opened(FileHandle(0), self.open_flags(ino)),
             Err(error) => reply.error(errno(&error)),
         }
     }

@@ -12,7 +12,10 @@ use std::{
     io::Write as _,
     os::{fd::AsFd as _, unix::fs::FileExt as _},
     path::PathBuf,
-    sync::{Arc, atomic::Ordering::SeqCst},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
 };
 use tempfile::TempDir;
 
@@ -20,6 +23,8 @@ const PAGE: usize = page_map::PAGE as usize;
 /// The name and the size of the deferred file.
 const TABLE: &str = "table";
 const TABLE_LEN: usize = 64 * PAGE;
+/// The directory whose files are not cached.
+const UNCACHED: &str = "temporary";
 /// More than the disk can store.
 const EXCESSIVE_LEN: usize = 4 << 20;
 
@@ -47,6 +52,8 @@ struct Fixture {
     path: PathBuf,
     overlay: Arc<Overlay>,
     stored: Arc<StoredFile>,
+    /// How often the overlay has announced a loss.
+    losses: Arc<AtomicUsize>,
 }
 
 impl Fixture {
@@ -60,16 +67,23 @@ impl Fixture {
             .unwrap();
         let maps = tempfile::tempfile().unwrap();
         maps.set_len(PageMap::stored_len(stored.size)).unwrap();
-        let pages = Arc::new(Pages::new(reader, maps, false));
+        let losses = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&losses);
+        let pages = Arc::new(Pages::new(reader, maps, false, move || {
+            counter.fetch_add(1, SeqCst);
+        }));
         let root = File::open(&path).unwrap();
         let table = DeferredFile::load(&pages, root.as_fd(), TABLE.into(), Arc::clone(&stored), 0).unwrap();
         let overlay = Overlay::new(root.into(), vec![Arc::new(table)], &pages, None);
         Self {
-            _mount: overlay.mount(&path, true, Writes::Cached).unwrap(),
+            _mount: overlay
+                .mount(&path, true, Writes::CachedExcept(UNCACHED.as_bytes()))
+                .unwrap(),
             _disk: disk,
             path,
             overlay,
             stored,
+            losses,
         }
     }
 
@@ -173,11 +187,27 @@ async fn nothing_is_opened_read_or_synced_after_a_lost_write() {
         let path = fixture.path.join("large");
         // Closing the file sends the cached data.
         let _ = fs::write(&path, vec![1; EXCESSIVE_LEN]);
+        assert_eq!(fixture.losses.load(SeqCst), 1);
         let error = fixture.overlay.pages.last_error().unwrap();
         assert!(error.contains("No space left"), "{error}");
         assert!(File::open(&path).is_err());
         assert!(table.read_exact_at(&mut [0; PAGE], 0).is_err());
         assert!(table.sync_all().is_err());
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_uncached_file_that_fills_the_disk_fails_only_its_writer() {
+    with_overlay(|fixture| {
+        fs::create_dir(fixture.path.join(UNCACHED)).unwrap();
+        let path = fixture.path.join(UNCACHED).join("sort");
+        let error = fs::write(&path, vec![1; EXCESSIVE_LEN]).unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+        fs::write(&path, "rows").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"rows");
+        assert!(fs::read(fixture.path.join(TABLE)).unwrap() == original());
+        assert_eq!(fixture.losses.load(SeqCst), 0);
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! No acknowledged commit of an instant restore is lost to a killed process or a power cut.
+//! No acknowledged commit of an instant restore is lost to a killed process, a power cut or a full disk.
 
 use super::{Fixture, IS_BALANCED, Restored, is_mounted, kill, pgbench};
 use holdfast_integration::{
@@ -52,6 +52,17 @@ impl Disk {
         rustix::fs::rename(&copy, &self.image).unwrap();
     }
 
+    /// Allocates the free space to a file, which is deleted on drop.
+    fn fill(&self) -> fs::File {
+        const STEP: u64 = 1 << 20;
+        let file = tempfile::tempfile_in(&self.point).unwrap();
+        let mut len = 0;
+        while rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), len, STEP).is_ok() {
+            len += STEP;
+        }
+        file
+    }
+
     fn mount(&self) {
         stdout_of(
             Command::new("mount")
@@ -77,14 +88,16 @@ fn is_alive(pid: &serde_json::Value) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 
+fn postmaster_pid(dir: &Path) -> serde_json::Value {
+    let pid_file = fs::read_to_string(dir.join("postmaster.pid")).unwrap();
+    pid_file.lines().next().unwrap().parse().unwrap()
+}
+
 /// Runs pgbench during a fault, and recovers. Returns the number of commits that pgbench saw.
 fn run_with_fault(fault: Fault, restored: &Restored, disk: &Disk, before_fault: impl FnOnce()) -> i64 {
     let (server, dir) = (&restored.server, restored.server.data());
-    let pid_file = fs::read_to_string(dir.join("postmaster.pid")).unwrap();
-    let (postmaster, mount) = (
-        pid_file.lines().next().unwrap().parse().unwrap(),
-        restored.status()["pid"].take(),
-    );
+    let postmaster = postmaster_pid(dir);
+    let mount = restored.status()["pid"].take();
     let mut command = server.client("pgbench");
     command.args(["--no-vacuum", "--client=2", "--time=3600"]);
     // The summary, which pgbench also prints if its connections break, goes to the process's log.
@@ -218,4 +231,35 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             members.start(&fixture.archiving.cluster, leader);
         }
     }
+}
+
+#[test]
+fn a_full_disk_stops_the_server_and_loses_no_commit() {
+    let fixture = Fixture::start(false);
+    let archiving = &fixture.archiving;
+    let _ = archiving.cluster.backup(SOURCE).ok();
+    let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
+    let restored = fixture.restore(&disk.point.join("pg"), &["restore", SOURCE, "--immediate"]);
+    let server = &restored.server;
+    let postmaster = postmaster_pid(server.data());
+    pgbench(server, &["--no-vacuum", "--transactions=20"]);
+    server.execute("CREATE TABLE large (i int)");
+
+    let filler = disk.fill();
+    let mut insert = server.client("psql");
+    insert.args(["--command", "INSERT INTO large SELECT generate_series(1, 100000)"]);
+    insert.args(["--command", "CHECKPOINT"]);
+    let is_committed = Output::of(insert).text().contains("INSERT 0 100000");
+    wait::until("the server and the mount to exit", || {
+        (!is_alive(&postmaster) && restored.status()["phase"] == "interrupted").then_some(())
+    });
+    drop(filler);
+
+    let _ = restored.instant("resume", &[]).ok();
+    let rows = server.number("SELECT count(*) FROM large");
+    assert!(rows == 100_000 || (rows == 0 && !is_committed), "{rows}");
+    assert_eq!(server.number("SELECT count(*) FROM pgbench_history"), 20);
+    fixture.set_paused(false);
+    let _ = restored.instant("finish", &[]).ok();
+    restored.assert_ordinary();
 }

@@ -12,6 +12,7 @@ use crate::{
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::retry::Backoff;
+use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
 use holdfast_restore::{
     RestoreError, Result, Snapshot,
     error::io_error,
@@ -43,6 +44,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const START_WAIT: Duration = Duration::from_secs(3);
 /// The first and the longest pause after a failed attempt to fetch. Attempts continue until the process is stopped.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The directory for the temporary files of queries, which are the most likely to fill a disk.
+const TEMPORARY_DIR: &[u8] = b"pgsql_tmp";
 
 /// The mounted directories of an instant restore. They are detached on drop.
 pub(crate) struct Served {
@@ -86,7 +89,16 @@ impl Served {
         }
         let gate = WalGate::new(&state_dir)?.map(Arc::new);
         let reader = RangeReader::new(snapshot.reader(), &ContentCache::new()?);
-        let pages = Arc::new(Pages::new(reader, maps, state.server.is_some()));
+        let is_disposable = state.server.is_none();
+        // PostgreSQL takes a segment that it cannot open for the end of its table, so a server with clients must not see
+        // the refusals after a loss. The results of a temporary server are checked with `check_writes` instead.
+        let server_dir = dir.clone();
+        let kill_server = move || {
+            if !is_disposable && let Err(error) = scratch_processes::kill(&server_dir) {
+                tracing::error!(%error, "cannot stop the server");
+            }
+        };
+        let pages = Arc::new(Pages::new(reader, maps, !is_disposable, kill_server));
         let (mut opener, mut map_offset, mut loaded) = (snapshot.reader().opener()?, 0, Vec::new());
         let mut total_bytes = 0;
         for tree in &state.trees {
@@ -128,9 +140,10 @@ impl Served {
         let overlays: Vec<_> = overlays
             .map(|(root, files)| Overlay::new(root, files, &pages, extras.take()))
             .collect();
-        let is_disposable = state.server.is_none();
         let writes = if is_disposable {
             Writes::Cached
+        } else if repairs_torn_pages(data_dir.as_fd()) {
+            Writes::CachedExcept(TEMPORARY_DIR)
         } else {
             Writes::Immediate
         };
@@ -260,6 +273,15 @@ impl Served {
 
 fn open(dir: &Path) -> Result<OwnedFd> {
     target_dir::open_existing(dir, None)?.ok_or_else(|| io_error("open", dir)(Errno::NOENT.into()))
+}
+
+/// Whether the cluster's last checkpoint had `full_page_writes`. Otherwise it relies on atomic writes of its pages.
+fn repairs_torn_pages(data_dir: BorrowedFd<'_>) -> bool {
+    let path = format!("global/{}", state::CONTROL_NAME);
+    let Ok(Some(bytes)) = files::read(data_dir, path.as_bytes(), CONTROL_FILE_LEN) else {
+        return false;
+    };
+    ControlFile::decode(&bytes).is_ok_and(|control| control.checkpoint.full_page_writes)
 }
 
 fn extras(
