@@ -2,7 +2,7 @@
 
 use super::{Fixture, IS_BALANCED, Restored, is_mounted, kill, pgbench};
 use holdfast_integration::{
-    harness::{Output, Process, archiving::SOURCE, stdout_of},
+    harness::{Output, Process, Server, archiving::SOURCE, stdout_of},
     seed, wait,
 };
 use std::{
@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+const HISTORY_ROWS: &str = "SELECT count(*) FROM pgbench_history";
 /// Stops an ext4 file system at once, without writing its journal or its cached data.
 const SHUT_DOWN: &str = "import fcntl, os, struct, sys
 EXT4_IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
@@ -93,6 +94,12 @@ fn postmaster_pid(dir: &Path) -> serde_json::Value {
     pid_file.lines().next().unwrap().parse().unwrap()
 }
 
+fn wait_for_commits(server: &Server) {
+    let count = || server.number(HISTORY_ROWS);
+    let goal = count() + 100;
+    wait::until("commits", || (count() >= goal).then_some(()));
+}
+
 /// Runs pgbench during a fault, and recovers. Returns the number of commits that pgbench saw.
 fn run_with_fault(fault: Fault, restored: &Restored, disk: &Disk, before_fault: impl FnOnce()) -> i64 {
     let (server, dir) = (&restored.server, restored.server.data());
@@ -112,21 +119,13 @@ fn run_with_fault(fault: Fault, restored: &Restored, disk: &Disk, before_fault: 
             .filter_map(|(name, value)| Some((name, value?))),
     );
     let workload = Process::start("pgbench", shell, None);
-    let wait_for_commits = || {
-        let count = || server.number("SELECT count(*) FROM pgbench_history");
-        let goal = count() + 100;
-        wait::until("commits", || (count() >= goal).then_some(()));
-    };
-    // After this checkpoint, WAL replay no longer repairs the pages that were written before it.
-    wait_for_commits();
-    server.execute("CHECKPOINT");
-    wait_for_commits();
+    wait_for_commits(server);
     before_fault();
     match fault {
         Fault::Mount => kill(&mount),
         Fault::Server => kill(&postmaster),
         Fault::Leader => {
-            wait_for_commits();
+            wait_for_commits(server);
             server.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgbench'",
             );
@@ -179,6 +178,9 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             .as_ref()
             .map(|_| fixture.archiving.cluster.wait_in_sync());
         let commits = run_with_fault(fault, &restored, &disk, || {
+            // After this checkpoint, WAL replay no longer repairs the pages that were written before it.
+            restored.server.execute("CHECKPOINT");
+            wait_for_commits(&restored.server);
             // Some faults hit the background fetch, or its end.
             fixture.set_paused(rng.chance(0.3));
             if let (Fault::Leader, Some(members), Some(leader)) = (fault, &fixture.members, &leader) {
@@ -213,7 +215,7 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
                 (super::tool("pg_ctl", &start, &dir).code == 0).then_some(())
             });
         }
-        let history = || restored.server.number("SELECT count(*) FROM pgbench_history") - 100;
+        let history = || restored.server.number(HISTORY_ROWS) - 100;
         // Each client may have one commit whose acknowledgement it did not receive.
         assert!(
             (commits..=commits + 2).contains(&history()),
@@ -231,6 +233,45 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             members.start(&fixture.archiving.cluster, leader);
         }
     }
+}
+
+#[test]
+fn a_power_cut_before_the_first_checkpoint_keeps_the_target_and_new_commits() {
+    let fixture = Fixture::start(false);
+    let archiving = &fixture.archiving;
+    let _ = archiving.cluster.backup(SOURCE).ok();
+    pgbench(&archiving.server, &["--no-vacuum", "--transactions=300"]);
+    let now = r#"SELECT to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')"#;
+    let at = archiving.server.query(now);
+    archiving.server.execute("DROP TABLE pgbench_tellers");
+    archiving.archive_all();
+
+    let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
+    let dir = disk.point.join("pg");
+    let restored = fixture.restored(&dir);
+    // The first checkpoint then writes hundreds of buffers, at about ten per second.
+    let options = "-c shared_buffers=32MB -c checkpoint_timeout=1h -c log_checkpoints=on";
+    let command = restored.restore_command(&archiving.cluster, &["restore", SOURCE, "--at", &at], options);
+    let _ = Output::of(command).ok();
+    let server = &restored.server;
+    assert_eq!(server.number(HISTORY_ROWS), 300);
+    let log = fs::read_to_string(dir.join("holdfast-start.log")).unwrap();
+    assert!(
+        log.contains("received promote request") && !log.contains("end-of-recovery"),
+        "{log}"
+    );
+
+    let commits = 300 + run_with_fault(Fault::Power, &restored, &disk, || {});
+    let _ = restored.instant("resume", &[]).ok();
+    let history = server.number(HISTORY_ROWS);
+    assert!(
+        (commits..=commits + 2).contains(&history),
+        "{history} of {commits}"
+    );
+    assert_eq!(server.number("SELECT count(*) FROM pgbench_tellers"), 10);
+    fixture.set_paused(false);
+    let _ = restored.instant("finish", &[]).ok();
+    restored.assert_ordinary();
 }
 
 #[test]
@@ -258,7 +299,7 @@ fn a_full_disk_stops_the_server_and_loses_no_commit() {
     let _ = restored.instant("resume", &[]).ok();
     let rows = server.number("SELECT count(*) FROM large");
     assert!(rows == 100_000 || (rows == 0 && !is_committed), "{rows}");
-    assert_eq!(server.number("SELECT count(*) FROM pgbench_history"), 20);
+    assert_eq!(server.number(HISTORY_ROWS), 20);
     fixture.set_paused(false);
     let _ = restored.instant("finish", &[]).ok();
     restored.assert_ordinary();

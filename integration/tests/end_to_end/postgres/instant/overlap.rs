@@ -92,12 +92,14 @@ fn replay_begins_before_the_wal_is_fetched_and_never_ends_early() {
     let _ = Output::of(restored.restore_command(cluster, &["restore", SOURCE, "--in-place"], "")).ok();
     assert_complete_and_remove();
 
-    // The server waits for a segment that is late.
+    // The server waits for a segment that is late, although its promotion has been requested.
     let restore = restore_until(&fixture, &restored, withheld);
     assert_eq!(restored.status()["phase"], "fetching");
     assert!(release(&fixture, &restore), "{}", restore.tail(20));
     let log = fs::read_to_string(dir.join("holdfast-start.log")).unwrap();
     assert_eq!(log.matches("starting PostgreSQL").count(), 1);
+    let requested = log.find("received promote request").unwrap();
+    assert!(Some(requested) < log.find(withheld.as_str()));
     assert_complete_and_remove();
 
     // The restore replaces a killed mount.

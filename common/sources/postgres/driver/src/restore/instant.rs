@@ -10,6 +10,7 @@
 mod control;
 pub(super) mod deferred;
 mod gate;
+pub(super) mod promotion;
 mod registry;
 pub(super) mod served;
 pub(super) mod state;

@@ -12,7 +12,12 @@ pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
 
-use super::{DataDir, instant::state::CONTROL_NAME, plan::owner_view::OwnerView, wal::replay_end};
+use super::{
+    DataDir,
+    instant::{promotion, state::CONTROL_NAME},
+    plan::owner_view::OwnerView,
+    wal::replay_end,
+};
 use crate::restore::error::{PostgresError, program_dirs::package_bin_dirs};
 use holdfast_core::{fault::denied, limits::PG_HISTORY_MAX};
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
@@ -305,8 +310,10 @@ fn launch(start: &Start, data_dir: &DataDir, bin: &Path, log: &Path) -> Result<C
     } else {
         ""
     };
+    let delay = promotion::delay_setting(data_dir, start.until);
+    let delay = delay.map_or_else(String::new, |setting| format!("-c {setting} "));
     command.arg("--options").arg(format!(
-        "{defaults}{options} -c data_directory={dir}{mode_options}"
+        "{defaults}{delay}{options} -c data_directory={dir}{mode_options}"
     ));
     // Use a separate process group, so that Ctrl-C does not reach `pg_ctl`, which would stop the server.
     command.process_group(0);

@@ -4,6 +4,7 @@ use super::{
     control::{LiveStatus, Phase, Status},
     deferred,
     gate::WalGate,
+    promotion,
     state::{self, State},
 };
 use crate::{
@@ -235,6 +236,8 @@ impl Served {
 
     /// Fetches in the background until the mount has ended, or the server has been stopped on request.
     fn run(&self, should_stop: impl Fn() -> bool) -> Result<()> {
+        let overlay = Arc::clone(&self.overlays[0]);
+        thread::spawn(move || promotion::request_during_recovery(overlay.root.as_fd()));
         if !self.wait_for_wal(&should_stop) {
             // The server is still recovering, so it needs no clean shutdown.
             let dir = &self.state.trees[0].dir;

@@ -29,7 +29,8 @@ const LISTED_MAX: usize = 10;
 /// The top-level entries that PostgreSQL itself manages; see "Database File Layout" in its documentation.
 const SERVER_ENTRIES: &str = "PG_VERSION backup_label backup_label.old backup_manifest base current_logfiles global pg_commit_ts \
     pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
-    pg_twophase pg_wal pg_xact postmaster.opts postmaster.pid recovery.signal standby.signal tablespace_map tablespace_map.old";
+    pg_twophase pg_wal pg_xact postmaster.opts postmaster.pid promote recovery.signal standby.signal tablespace_map \
+    tablespace_map.old";
 
 fn is_server_entry(name: &[u8]) -> bool {
     name.starts_with(b".holdfast-") || SERVER_ENTRIES.split(' ').any(|known| known.as_bytes() == name)

@@ -1,6 +1,6 @@
 //! Examines and stops a server that may be running, through the handle of its data directory.
 
-use super::{PID_FILE, PID_FILE_LEN_MAX, PidFileState, Start, programs, running_state};
+use super::{PID_FILE, PID_FILE_LEN_MAX, PidFileState, Start, parse_pid, programs, running_state};
 use crate::restore::{error::PostgresError, files};
 use holdfast_process::{Network, RunAs};
 use holdfast_restore::{Result, error::io_error};
@@ -28,6 +28,11 @@ pub(crate) fn is_running(dir: BorrowedFd<'_>) -> bool {
 /// Whether the server has started to accept connections.
 pub(crate) fn answers_queries(dir: BorrowedFd<'_>) -> bool {
     state(dir) == Some(PidFileState::Ready)
+}
+
+/// The process ID in `postmaster.pid`, which may be stale.
+pub(crate) fn pid(dir: BorrowedFd<'_>) -> Option<rustix::process::Pid> {
+    parse_pid(&files::read(dir, PID_FILE.as_bytes(), PID_FILE_LEN_MAX).ok()??)
 }
 
 fn state(dir: BorrowedFd<'_>) -> Option<PidFileState> {
