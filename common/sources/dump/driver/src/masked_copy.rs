@@ -172,20 +172,12 @@ pub struct AllowArgs {
     config: PathBuf,
 }
 
-/// Checks the target as each run does. Returns a line with a warning if the server does not accept a connection yet,
-/// and otherwise an empty string.
-fn check_if_reachable(target: &Server) -> Result<String> {
-    match connect_target(target, |server| {
-        Client::connect(server, &bin_dirs(), Arc::default())
-    }) {
-        Ok(client) => check_target(&client, target_name(target)?)?,
-        Err(error) => {
-            return Ok(format!(
-                "warning: the target is not checked until the first copy: {error}\n"
-            ));
-        }
-    }
-    Ok(String::new())
+/// Logs in to the target, and checks it as each run does.
+fn check_login(target: &Server) -> Result<()> {
+    let connect = |server: &Server| Client::connect(server, &bin_dirs(), Arc::default());
+    let client = connect_target(target, connect)
+        .map_err(|error| error.context("cannot log in to the target, so nothing was saved"))?;
+    Ok(check_target(&client, target_name(target)?)?)
 }
 
 impl AllowArgs {
@@ -206,7 +198,7 @@ impl AllowArgs {
         let server = section.server()?;
         server.password()?;
         Masking::read(&section.rules, None)?;
-        let warning = blocking(move || check_if_reachable(&server)).await?;
+        blocking(move || check_login(&server)).await?;
         let settings = toml::Value::try_from(&section).map_err(fault::internal)?;
         let sections = toml::Table::from_iter([(name.to_string(), settings)]);
         let wanted = toml::Table::from_iter([(KEY.to_owned(), toml::Value::Table(sections))]);
@@ -221,7 +213,7 @@ impl AllowArgs {
         }
         RunningAgent::reload(&Config::load(&config, tables)?).await?;
         Ok(format!(
-            "{warning}wrote {}\nnext: holdfastctl plan mask {name} --source {}\n(add --agent if the source belongs to another host)\n",
+            "wrote {}\nnext: holdfastctl plan mask {name} --source {}\n(add --agent if the source belongs to another host)\n",
             shell::word(&file.display().to_string()),
             section.source
         ))
