@@ -5,6 +5,7 @@
 pub mod event;
 pub mod finding;
 pub mod gap;
+pub mod masked;
 pub mod restore;
 pub mod stored;
 pub mod undo;

@@ -2,7 +2,7 @@
 
 use crate::wal::Lsn;
 use holdfast_core::{UnixMillis, escape, exact_time};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -91,6 +91,20 @@ impl fmt::Display for Point {
             Self::BeforeEvent { time: Some(time) } => write!(f, "just before the event of {time}"),
         }
     }
+}
+
+/// A recovery target, in the terms of the message `RecoverySpec`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobRecovery {
+    /// The kind of target.
+    pub target: String,
+    /// The time, transaction ID, LSN or name.
+    pub value: String,
+    /// The timeline to follow.
+    pub timeline: String,
+    /// Whether the changes exactly at the target are included.
+    pub inclusive: bool,
 }
 
 /// A time that is printed and serialised in RFC 3339.

@@ -9,7 +9,12 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, SnapshotId};
+use holdfast_job::{
+    masked::{MaskedCopy, PhysicalRecovery},
+    restore::JobRecovery,
+};
 use holdfast_kind::restore::{Method, Restore, Step, Target};
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 /// Returns the restore rules of a source's kind. Fails if a plan cannot restore the kind.
@@ -105,17 +110,23 @@ pub(super) fn masked_copy(
     recovery: Option<RecoverySpec>,
     replay: Option<&Value>,
 ) -> JobWork {
-    let recovery = recovery.map(|spec| on_timeline(step, spec)).map(
-        |spec| json!({"target": spec.target, "value": spec.value, "timeline": spec.timeline, "inclusive": true}),
-    );
-    let mut options = json!({"masked": {"recovery": recovery, "accept_loss": step.accept_loss}});
-    if let Some(replay) = replay {
-        options["replay"] = replay.clone();
-    }
+    let recovery = recovery
+        .map(|spec| on_timeline(step, spec))
+        .map(|spec| JobRecovery {
+            target: spec.target,
+            value: spec.value,
+            timeline: spec.timeline,
+            inclusive: true,
+        });
+    let masked = PhysicalRecovery {
+        recovery,
+        accept_loss: step.accept_loss,
+    };
+    let options = MaskedCopy { masked, replay };
     JobWork::RestoreSource(SourceRestoreSpec {
         snapshot,
         target: step.into.as_ref().map(ToString::to_string).unwrap_or_default(),
-        options: options.to_string(),
+        options: json!(options).to_string(),
         in_place: false,
         dry_run: false,
         no_space_check: false,
@@ -127,9 +138,9 @@ pub(crate) fn masks_after_replay(work: &JobWork) -> bool {
     let JobWork::RestoreSource(spec) = work else {
         return false;
     };
-    let options: Value = serde_json::from_str(&spec.options).unwrap_or_default();
-    let target = options["masked"]["recovery"]["target"].as_str();
-    target.is_some_and(|target| target != "immediate")
+    let options = serde_json::from_str::<MaskedCopy<IgnoredAny>>(&spec.options).ok();
+    let recovery = options.and_then(|options| options.masked.recovery);
+    recovery.is_some_and(|recovery| recovery.target != "immediate")
 }
 
 /// Applies the step's `timeline` to a recovery target.

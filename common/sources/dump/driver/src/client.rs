@@ -3,7 +3,7 @@
 use crate::{
     Driver,
     restore::{
-        Continuous, DumpRestorer, JobOptions, JobRecovery, LogicalRestorer, Options, Physical, bin_dirs,
+        Continuous, DumpRestorer, JobOptions, LogicalRestorer, Options, Physical, bin_dirs,
         masked::{MaskedRestorer, Masking, Product},
         read_base,
     },
@@ -16,6 +16,7 @@ use holdfast_dump::{
     manifest::{self, Manifest},
     table::Triggers,
 };
+use holdfast_job::restore::JobRecovery;
 use holdfast_restore::{
     BlobOpener, RestoreError, Snapshot,
     client::{ClientDriver, DumpArgs, Events, Prepared, Request, ServerArgs, absolute, to_json},

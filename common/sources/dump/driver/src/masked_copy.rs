@@ -2,7 +2,7 @@
 //! `[masked_copy.NAME]` section, and no unmasked restore can use that section.
 
 use crate::restore::{
-    Continuous, DumpRestorer, JobRecovery, LogicalRestorer, Options, Physical, bin_dirs,
+    Continuous, DumpRestorer, LogicalRestorer, Options, Physical, bin_dirs,
     masked::{MaskedRestorer, Masking, Product, check_target, connect_target, random_key, target_name},
 };
 use clap::Args;
@@ -17,6 +17,7 @@ use holdfast_engine::{
     running::RunningAgent,
     sources,
 };
+use holdfast_job::masked::MaskedCopy;
 use holdfast_net::durable;
 use holdfast_restore::{
     client::absolute,
@@ -64,22 +65,6 @@ impl Section {
     }
 }
 
-/// The options of a job that delivers a masked copy. An agent that cannot mask refuses them.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct JobOptions {
-    masked: Recovery,
-    replay: Option<ReplayOptions>,
-}
-
-/// How far a physical backup is recovered.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Recovery {
-    recovery: Option<JobRecovery>,
-    accept_loss: bool,
-}
-
 /// Whether the JSON options of a job request a masked copy.
 pub(crate) fn is_requested(options: &str) -> bool {
     serde_json::from_str::<serde_json::Value>(options).is_ok_and(|json| json.get("masked").is_some())
@@ -92,7 +77,7 @@ pub(crate) async fn restorer(
     name: &str,
     options: &str,
 ) -> Result<Box<dyn Restorer>> {
-    let JobOptions { masked, replay } = sources::parse(options)?;
+    let MaskedCopy { masked, replay } = sources::parse::<MaskedCopy<ReplayOptions>>(options)?;
     let root = opened.snapshot.root();
     let source = &root.clear.source;
     let section = named(SECTIONS.of(&context.config), name)

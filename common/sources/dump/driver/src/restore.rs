@@ -16,7 +16,7 @@ mod table;
 mod target;
 
 pub(crate) use archives::Dump;
-pub use logical::{JobOptions, JobRecovery, LogicalRestorer, Physical};
+pub use logical::{JobOptions, LogicalRestorer, Physical};
 pub use replay::Continuous;
 pub(crate) use serve::loader;
 pub use serve::{SCRATCH_SUPERUSER, serve};

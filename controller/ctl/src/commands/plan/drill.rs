@@ -106,12 +106,10 @@ async fn masked_copy_rpo(cluster: &Cluster, name: &Name) -> Result<String> {
     let Some(existing) = plans.iter().find(|plan| plan.name == name.as_str()) else {
         return Ok(MASKED_COPY_RPO.into());
     };
-    let steps = &existing.document["steps"];
-    if steps[0]["restore"]["masked"] == true && steps[1].is_null() {
-        return Ok(existing.document["rpo"]
-            .as_str()
-            .unwrap_or(MASKED_COPY_RPO)
-            .into());
+    if let Ok(plan) = RecoveryPlan::from_stored(&existing.document.to_string())
+        && matches!(&plan.tasks()[..], [task] if task.operation.is_masked_copy())
+    {
+        return Ok(plan.rpo.unwrap_or_else(|| MASKED_COPY_RPO.into()));
     }
     let text = format!("plan {name} already exists, and has other steps than a masked copy");
     Err(Fault::new(ErrorKind::Conflict, text)

@@ -11,6 +11,7 @@ use holdfast_engine::{
     job_context::JobContext,
     restore_job::{OpenSnapshot, journal::with_successors},
 };
+use holdfast_job::restore::JobRecovery;
 use holdfast_proto::v1::RecoverySpec;
 use holdfast_restore::{
     RestoreError, Result,
@@ -40,20 +41,6 @@ impl JobOptions {
     pub fn is_format_of(options: &str) -> bool {
         serde_json::from_str::<serde_json::Value>(options).is_ok_and(|json| json.get("restore").is_some())
     }
-}
-
-/// A recovery target, in the terms of the message `RecoverySpec`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JobRecovery {
-    /// The kind of target.
-    pub target: String,
-    /// The time, transaction ID, LSN or name.
-    pub value: String,
-    /// The timeline to follow.
-    pub timeline: String,
-    /// Whether the changes exactly at the target are included.
-    pub inclusive: bool,
 }
 
 /// A physical backup, and how far to recover it.
