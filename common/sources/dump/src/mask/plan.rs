@@ -105,7 +105,7 @@ impl Plan {
             }
             let value = expression(rule, column);
             let input = match rule {
-                Rule::Keep => None,
+                _ if rule.keeps() => None,
                 Rule::Sql(_) => Some(format!("{from} LIMIT 0")),
                 _ => Some(format!("(SELECT {}) sample", sample(column))),
             };
@@ -138,7 +138,7 @@ impl Plan {
         for check in &table.checks {
             let masked = check.columns.iter().map(|name| {
                 let found = rules.columns.get(name)?;
-                let is_independent = !matches!(found.rule, Rule::Keep | Rule::Sql(_));
+                let is_independent = !found.rule.keeps() && !matches!(found.rule, Rule::Sql(_));
                 table
                     .column(name)
                     .filter(|_| is_independent)
@@ -230,13 +230,14 @@ fn check_foreign_keys(rules: &Rules, table: &Table, own: &TableRules, problems: 
             };
             let other = parent.and_then(|parent| parent.columns.get(referenced));
             let expected = other.map_or(&Rule::Keep, |other| &other.rule);
+            let are_equal = found.rule == *expected || (found.rule.keeps() && expected.keeps());
             // Two expressions name different columns, so only the target can compare their results.
             let are_expressions = matches!((&found.rule, expected), (Rule::Sql(_), Rule::Sql(_)));
             // The same is true of a generated column. To demand `keep` would disclose the values that it is computed from.
             let is_generated = parent.is_some() && other.is_none();
             let remedy = if parent.is_some_and(|parent| parent.is_omitted) {
                 format!("must be empty, because {} is omitted", key.parent)
-            } else if found.rule == *expected || are_expressions || is_generated {
+            } else if are_equal || are_expressions || is_generated {
                 continue;
             } else {
                 format!("needs the rule of {}.{}", key.parent, toml_key(referenced))
@@ -261,7 +262,14 @@ fn obstacle(rule: &Rule, column: &Column) -> Option<String> {
     let has_type = column.is_text()
         || (*rule == Rule::Pseudonym && matches!(column.class, Class::Integer | Class::Uuid));
     let reason = match rule {
-        Rule::Keep => return None,
+        Rule::Keep if column.is_text() => "is text; mask it, or copy it with `keep-text`",
+        Rule::Keep | Rule::KeepText if column.class == Class::Other => {
+            return Some(format!(
+                "has the type {}; mask it, or copy it with `keep-any`",
+                column.type_name
+            ));
+        }
+        _ if rule.keeps() => return None,
         Rule::Review => "needs a rule instead of \"review\"",
         _ if column.is_partition_key => "is a partition key, so it must be kept",
         _ if column.len_max.is_some_and(|max| max < needed_len) => {
@@ -291,7 +299,7 @@ fn obstacle(rule: &Rule, column: &Column) -> Option<String> {
 fn expression(rule: &Rule, column: &Column) -> String {
     let name = identifier(&column.name);
     let value = match (rule, rule.function()) {
-        (Rule::Keep, _) => return name,
+        _ if rule.keeps() => return name,
         (Rule::Replace(value), _) => literal(value),
         // A cast to the column's type would truncate a long result, which the load must refuse.
         (Rule::Sql(sql), _) if column.is_text() && column.len_max.is_some() => {

@@ -1,4 +1,4 @@
-//! Proposes masking rules from the names and types of columns. It never proposes to keep free text.
+//! Proposes masking rules from the names and types of columns. It never proposes to keep free text or JSON.
 
 use super::schema::{Class, Column, Table, toml_key};
 
@@ -24,7 +24,10 @@ const PERSONAL_WORDS: &str = "birth birthday birthdate born dob age gender sex s
 
 /// Returns the text of a file of rules, and the number of columns that the user must review.
 pub(super) fn write(schema: &[Table]) -> (String, usize) {
-    let mut text = format!("# Masking rules. Check every rule, and replace each \"{REVIEW}\".\n");
+    let mut text = format!(
+        "# Masking rules. Check every rule, and replace each \"{REVIEW}\".\n\
+         # \"keep\" copies numbers, times and the like; \"keep-text\" also text; \"keep-any\" also JSON and other types.\n"
+    );
     let mut undecided = 0;
     for table in schema.iter().filter(|table| table.name == table.root) {
         text += &format!("\n[{}]\n", table.name);

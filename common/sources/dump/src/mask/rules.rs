@@ -13,7 +13,13 @@ pub(super) const ALL_COLUMNS: &str = "*";
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Rule {
+    /// The original number, Boolean, time, enum or UUID. Types that can hold more need their own rule, so that a
+    /// migration to such a type stops the copy.
     Keep,
+    /// Like `Keep`, also for text.
+    KeepText,
+    /// Like `Keep`, for every type.
+    KeepAny,
     /// Null or, in a text column that must not be null, an empty string.
     Empty,
     Replace(String),
@@ -34,6 +40,11 @@ pub(super) enum Rule {
 }
 
 impl Rule {
+    /// Whether the copy has the original values.
+    pub fn keeps(&self) -> bool {
+        matches!(self, Self::Keep | Self::KeepText | Self::KeepAny)
+    }
+
     /// The function in `functions.sql` that computes the pseudonyms.
     pub fn function(&self) -> Option<&'static str> {
         Some(match self {
@@ -46,9 +57,7 @@ impl Rule {
             Self::Street => "street",
             Self::City => "city",
             Self::Sentence => "sentence",
-            Self::Keep | Self::Empty | Self::Replace(_) | Self::Sql(_) | Self::Omit | Self::Review => {
-                return None;
-            }
+            _ => return None,
         })
     }
 }

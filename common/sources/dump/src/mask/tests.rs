@@ -132,7 +132,7 @@ fn missing_and_wrong_rules_are_refused_with_their_lines() {
         ),
         (
             email,
-            r#"email = "keep""#,
+            r#"email = "keep-text""#,
             "line 6: public.orders.buyer needs the rule of public.users.email",
         ),
         (
@@ -154,6 +154,38 @@ fn missing_and_wrong_rules_are_refused_with_their_lines() {
         let error = plan(&RULES.replace(old, new)).err().unwrap_or_default();
         assert!(error.contains(expected), "{new}: {error}");
     }
+}
+
+#[test]
+fn a_kept_column_needs_a_new_rule_when_its_type_can_hold_more() {
+    for (rule, class, needed) in [
+        ("keep", Class::Scalar, None),
+        ("keep", Class::Text, Some("`keep-text`")),
+        ("keep", Class::Other, Some("`keep-any`")),
+        ("keep-text", Class::Integer, None),
+        ("keep-text", Class::CaselessText, None),
+        ("keep-text", Class::Other, Some("`keep-any`")),
+        ("keep-any", Class::Other, None),
+    ] {
+        let mut tables = schema();
+        tables[0].columns[0].class = class;
+        let text = RULES.replace(r#"id = "keep""#, &format!("id = {rule:?}"));
+        let rules = Rules::parse("rules.toml", &text).unwrap();
+        match (Plan::new(&rules, &tables, None).err(), needed) {
+            (None, None) => {}
+            (Some(error), Some(needed)) => assert!(error.to_string().contains(needed), "{error}"),
+            (error, _) => panic!("{rule} for {class:?}: {error:?}"),
+        }
+    }
+}
+
+#[test]
+fn json_is_never_proposed_for_keeping() {
+    let mut tables = schema();
+    tables[0].columns[0].class = Class::Other;
+    tables[0].columns[0].type_name = "jsonb".into();
+    let (text, _) = proposal::write(&tables);
+    assert!(text.contains(r#"id = "review" # jsonb"#), "{text}");
 }
 
 #[test]
