@@ -109,10 +109,24 @@ impl Plan {
                 Rule::Sql(_) => Some(format!("{from} LIMIT 0")),
                 _ => Some(format!("(SELECT {}) sample", sample(column))),
             };
+            let (problem, condition) = match rule {
+                // The cast truncates the elements of an array.
+                Rule::Replace(constant) if column.is_text_array => (
+                    format!(
+                        "{subject} has the type {}, which cannot hold this value",
+                        column.type_name
+                    ),
+                    format!("{value}::text[] = {}::text[]", literal(constant)),
+                ),
+                _ => (
+                    format!("the rule of {subject} fails"),
+                    format!("length(ROW({value})::text) > 0"),
+                ),
+            };
             self.probes.extend(input.map(|input| Probe {
                 line: *line,
-                problem: format!("the rule of {subject} fails"),
-                query: format!("SELECT length(ROW({value})::text) > 0 FROM {input}"),
+                problem,
+                query: format!("SELECT {condition} FROM {input}"),
             }));
             items.push(if column.names_objects {
                 format!("holdfast_mask.qualified({value}) AS {name}")
