@@ -16,7 +16,8 @@ use crate::{
     database::masked::{self, Selection},
     sql::{list, literal},
 };
-use plan::{Plan, Problems};
+use holdfast_restore::list_first;
+use plan::{LISTED_MAX, Plan, Problems};
 use schema::{Name, Table};
 use std::io::Write;
 
@@ -48,6 +49,8 @@ pub struct Masker {
     /// The key of the pseudonyms, in hexadecimal.
     key: String,
     plan: Plan,
+    /// How the definitions of the copy differ from the original ones.
+    pub note: Option<String>,
 }
 
 impl Masker {
@@ -58,6 +61,10 @@ impl Masker {
         let only = table.map(|table| find(definitions, &schema, table)).transpose()?;
         let masker = Self {
             plan: Plan::new(rules, &schema, only.as_ref())?,
+            note: match only {
+                Some(_) => None,
+                None => isolate(definitions)?,
+            },
             definitions: definitions.clone(),
             key: key.into(),
         };
@@ -81,7 +88,6 @@ impl Masker {
     /// Writes an archive for `pg_restore`, and returns its number of rows. `rows` is the database of
     /// [`Self::prepare`], or another one with the same tables.
     pub fn write_archive(&self, rows: &Client, output: &mut dyn Write) -> Result<u64> {
-        self.definitions.execute(include_str!("mask/settings.sql"))?;
         let tables = self.plan.tables.iter().filter(|table| !table.is_partitioned);
         let selections = Vec::from_iter(tables.map(|table| Selection {
             schema: &table.name.0,
@@ -117,6 +123,25 @@ impl Masker {
         ))?;
         Ok(client.with_setting(&format!("{SCHEMA}.key"), &self.key))
     }
+}
+
+/// Removes secrets and connections to other servers from the definitions. Returns a note on the disabled functions.
+fn isolate(definitions: &Client) -> Result<Option<String>> {
+    let (disabled, refused): (Vec<String>, Vec<String>) =
+        definitions.query(include_str!("mask/definitions.sql"))?;
+    if !refused.is_empty() {
+        return Err(DumpError::conflict(format!(
+            "nothing was copied, because a connection string is part of {}; in the original database, move it to a \
+             foreign server or to the quoted body of a function",
+            list_first(&refused, LISTED_MAX)
+        )));
+    }
+    Ok((!disabled.is_empty()).then(|| {
+        format!(
+            "these functions can reach another server, so they are disabled in the copy: {}",
+            list_first(&disabled, LISTED_MAX)
+        )
+    }))
 }
 
 fn find(client: &Client, schema: &[Table], table: &str) -> Result<Name> {

@@ -10,8 +10,8 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of problems in an error.
-const LISTED_MAX: usize = 8;
+/// Maximum number of problems or objects in a message.
+pub(super) const LISTED_MAX: usize = 8;
 /// The lengths of the longest results of these functions in `functions.sql`. Truncated keys would not be unique.
 const PSEUDONYM_LEN: usize = 20;
 const EMAIL_LEN_MAX: usize = 40;

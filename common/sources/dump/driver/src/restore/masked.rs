@@ -339,6 +339,7 @@ impl MaskedRestorer {
             report.notes = archive.replace_masked_copy(name)?;
             report.summary = format!("delivered a masked copy of {subject} to database {name:?}");
         }
+        report.notes.extend(masker.note);
         Ok(report)
     }
 }
