@@ -21,7 +21,7 @@ fn main() -> io::Result<()> {
         words
             .retain(|word| word.len() <= WORD_LEN_MAX && word.bytes().all(|byte| byte.is_ascii_alphabetic()));
         script += &format!(
-            "CREATE FUNCTION holdfast_mask.{name}() RETURNS jsonb LANGUAGE sql IMMUTABLE AS $$ SELECT '{words:?}'::jsonb $$;\n"
+            "CREATE FUNCTION holdfast_mask.{name}() RETURNS jsonb LANGUAGE sql IMMUTABLE PARALLEL SAFE AS $$ SELECT '{words:?}'::jsonb $$;\n"
         );
     }
     let dir = env::var_os("OUT_DIR").ok_or_else(|| io::Error::other("OUT_DIR is not set"))?;

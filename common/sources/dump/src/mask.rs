@@ -33,6 +33,8 @@ const SETTINGS: [(&str, &str); 6] = [
     ("lc_monetary", MONETARY_LOCALE),
     ("check_function_bodies", "off"),
 ];
+/// The planner's cost of a row from a parallel worker. It makes workers worthwhile only if a value is computed.
+const PARALLEL_ROW_COST: &str = "0.01";
 
 /// Proposes rules for the client's database. Also returns the number of columns that the user must review.
 pub fn propose(client: &Client) -> Result<(String, usize)> {
@@ -86,21 +88,21 @@ impl Masker {
     }
 
     /// Writes an archive for `pg_restore`, and returns its number of rows. `rows` is the database of
-    /// [`Self::prepare`], or another one with the same tables.
-    pub fn write_archive(&self, rows: &Client, output: &mut dyn Write) -> Result<u64> {
+    /// [`Self::prepare`], or another one with the same tables. Up to `jobs` of its processes mask each table.
+    pub fn write_archive(&self, rows: &Client, jobs: usize, output: &mut dyn Write) -> Result<u64> {
+        let session = (self.session(rows)?)
+            .with_setting(
+                "max_parallel_workers_per_gather",
+                &jobs.saturating_sub(1).to_string(),
+            )
+            .with_setting("parallel_tuple_cost", PARALLEL_ROW_COST);
         let tables = self.plan.tables.iter().filter(|table| !table.is_partitioned);
         let selections = Vec::from_iter(tables.map(|table| Selection {
             schema: &table.name.0,
             table: &table.name.1,
             query: &table.query,
         }));
-        masked::write_archive(
-            &self.definitions,
-            SCHEMA,
-            &self.session(rows)?,
-            &selections,
-            output,
-        )
+        masked::write_archive(&self.definitions, SCHEMA, &session, &selections, output)
     }
 
     /// Writes the table of [`Self::prepare`] as CSV with a header.

@@ -308,7 +308,7 @@ impl MaskedRestorer {
                 (Report::default(), format!("table {table:?}"))
             }
             None => {
-                let count = masker.write_archive(&rows, &mut file)?;
+                let count = masker.write_archive(&rows, options.jobs(), &mut file)?;
                 let report = Report {
                     counts: [("rows", count)].into(),
                     ..Report::default()
