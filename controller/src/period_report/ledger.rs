@@ -51,6 +51,8 @@ pub(super) struct Ledger {
     period: Range<UnixMillis>,
     /// The sources that existed during the period, even if nothing happened to them.
     sources: BTreeMap<SourceRef, Activity>,
+    /// For each source and store, the object of the newest record of a copy.
+    last_copies: BTreeMap<(SourceRef, String), String>,
     events: Vec<Event>,
     event_bytes: usize,
     /// The number of events beyond [`EVENT_BYTES_MAX`].
@@ -62,6 +64,7 @@ impl Ledger {
         Self {
             period,
             sources: BTreeMap::new(),
+            last_copies: BTreeMap::new(),
             events: Vec::new(),
             event_bytes: 0,
             unlisted: 0,
@@ -73,6 +76,11 @@ impl Ledger {
             return;
         };
         let source = self.source_of(kind, &record.object);
+        if let (Kind::Copy, Some(source)) = (kind, &source)
+            && self.is_repeated_copy(source, &record.object)
+        {
+            return;
+        }
         if record.at < self.period.start {
             match (kind, source) {
                 (Kind::SourceDeleted, Some(source)) => drop(self.sources.remove(&source)),
@@ -109,6 +117,13 @@ impl Ledger {
             ..activity
         });
         (sources.collect(), self.events)
+    }
+
+    /// Whether the same copy was recorded again after a crash. Its object ends with the name of the store.
+    fn is_repeated_copy(&mut self, source: &SourceRef, object: &str) -> bool {
+        let store = object.rsplit(' ').next().unwrap_or_default();
+        let last = (self.last_copies).insert((source.clone(), store.to_owned()), object.to_owned());
+        last.as_deref() == Some(object)
     }
 
     /// The object of a record about a source starts with `SOURCE` or `SOURCE@SNAPSHOT`.

@@ -113,6 +113,18 @@ fn the_records_of_the_period_are_added_up_by_source() {
 }
 
 #[test]
+fn a_copy_that_was_recorded_again_counts_once() {
+    let records = log(&[
+        init(10),
+        (20, "backup.copy", "web/a@ONE to offsite", OK),
+        (21, "backup.copy", "web/a@ONE to standby", OK),
+        (22, "backup.copy", "web/a@ONE to offsite", OK),
+        (23, "backup.copy", "web/a@TWO to offsite", OK),
+    ]);
+    assert_eq!(report(&[records], 10, NOW).sources[0].copies, 3);
+}
+
+#[test]
 fn times_outside_the_log_are_gaps() {
     let logs = [log(&[init(10), backup(20)])];
     assert!(report(&logs, 10, NOW).gaps.is_empty());

@@ -25,7 +25,6 @@ use crate::{
     error::{Error, Result},
     storage::catalog_backup::{PartialCatalogBackups, PreparedBackup},
 };
-use copies::Advance;
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
 use holdfast_store::Store;
 use std::{
@@ -329,7 +328,6 @@ impl Reconciler {
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
         let duration = TURN_DURATION.max(self.scan_time * SCAN_PAUSE_FACTOR);
         let mut failure = None;
-        let mut advances = HashMap::new();
         for (vault, mut backlog) in backlogs {
             // `Ok(true)` means that the backlog is finished.
             match backlog
@@ -345,10 +343,8 @@ impl Reconciler {
                     {
                         pending.waiting_for.remove(&vault);
                     }
-                    if backlog.is_complete
-                        && let Some(advance) = self.record_watermark(vault, backlog.mark).await?
-                    {
-                        advances.insert(vault, advance);
+                    if backlog.is_complete {
+                        self.record_watermark(vault, backlog.mark).await?;
                     }
                 }
                 // The epoch has changed: the store may have lost objects, so the next round starts again.
@@ -361,7 +357,6 @@ impl Reconciler {
                 }
             }
         }
-        self.record_copies(advances).await?;
         failure.map_or(Ok(()), Err)
     }
 
@@ -483,37 +478,42 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Records that the store has all of a vault's data up to `mark`. Returns how the watermark has moved, if it has.
-    async fn record_watermark(&self, vault: VaultId, mark: Watermark) -> Result<Option<Advance>> {
+    /// Records that the store has all of a vault's data up to `mark`.
+    async fn record_watermark(&self, vault: VaultId, mark: Watermark) -> Result<()> {
         let view = self.sites.catalog.view();
         let before = self
             .replica
             .record(&view)?
             .and_then(|record| record.marks.get(&vault).copied());
-        let written_at = self.replica.state.lock().written_at.get(&vault).copied();
+        // It is `None` only once after a start, which may have followed a crash between a copy and its watermark.
+        let written_at = {
+            let mut state = self.replica.state.lock();
+            let known = state.written_at.get(&vault).copied();
+            state.written_at.entry(vault).or_default();
+            known
+        };
         // Record a watermark only if there is none or data was written since the last one. Each log entry triggers
         // another round, so recording one in every round would never stop.
         let has_advanced = before.is_none_or(|before| written_at.is_some_and(|at| at >= before.time));
-        let mut advance = None;
         // If the store has just been given another address, `mark` describes the former one.
-        if has_advanced
+        if (has_advanced || written_at.is_none())
             && self
                 .sites
                 .replicas()
                 .iter()
                 .any(|current| Arc::ptr_eq(current, &self.replica))
         {
-            self.sites
-                .propose_change(ReplicaChange::Mark {
-                    id: self.replica.id,
-                    vault,
-                    mark: Some(mark),
-                })
-                .await?;
-            advance = Some(Advance {
-                before: before.map_or(0, |before| before.time),
-                after: mark.time,
-            });
+            // The audit records come first, so that a crash can repeat one, but not lose it.
+            let since = before.map_or(0, |before| before.time);
+            if self.record_copies(vault, since, mark.time).await? || has_advanced {
+                self.sites
+                    .propose_change(ReplicaChange::Mark {
+                        id: self.replica.id,
+                        vault,
+                        mark: Some(mark),
+                    })
+                    .await?;
+            }
         }
         for degraded in view.degraded()? {
             if degraded.site == self.replica.document.site
@@ -528,6 +528,6 @@ impl Reconciler {
                     .await?;
             }
         }
-        Ok(advance)
+        Ok(())
     }
 }

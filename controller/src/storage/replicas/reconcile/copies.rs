@@ -7,23 +7,24 @@ use crate::{
     error::Result,
 };
 use holdfast_core::{UnixMillis, VaultId};
-use std::collections::HashMap;
-
-/// The times of a vault's watermark before and after a turn. `before` is 0 if it had none.
-pub(super) struct Advance {
-    pub before: UnixMillis,
-    pub after: UnixMillis,
-}
 
 impl Reconciler {
-    /// Adds one record for each source whose snapshots the watermarks have passed.
-    pub(super) async fn record_copies(&self, advances: HashMap<VaultId, Advance>) -> Result<()> {
+    /// Adds one record for each source whose snapshots the vault's watermark passes when it moves from the time
+    /// `before` to `after`. Returns whether there is such a source.
+    pub(super) async fn record_copies(
+        &self,
+        vault: VaultId,
+        before: UnixMillis,
+        after: UnixMillis,
+    ) -> Result<bool> {
         let catalog = &self.sites.catalog;
         let view = catalog.view();
-        if advances.is_empty() || level::in_force(&view)? < level::OUTCOMES {
-            return Ok(());
+        if level::in_force(&view)? < level::OUTCOMES {
+            return Ok(false);
         }
-        for snapshot in blocking(move || newest_copied(&view, &advances)).await? {
+        let copied = blocking(move || newest_copied(&view, vault, before, after)).await?;
+        let has_copies = !copied.is_empty();
+        for snapshot in copied {
             let change = AuditChange::Copied {
                 source: snapshot.source,
                 snapshot: snapshot.id,
@@ -33,24 +34,29 @@ impl Reconciler {
                 .propose(Actor::System, None, Command::Audit(change))
                 .await?;
         }
-        Ok(())
+        Ok(has_copies)
     }
 }
 
-/// Returns the newest snapshot of each source that a watermark has passed.
-fn newest_copied(view: &CatalogView, advances: &HashMap<VaultId, Advance>) -> Result<Vec<Snapshot>> {
-    let earliest = advances.values().map(|advance| advance.before).min().unwrap_or(0);
-    let sources = paged(|after, limit| view.sources(after, limit))
-        .select(|source| (source.latest_at > earliest).then_some(source.source))?;
+/// Returns the newest snapshot of each source that the watermark passes.
+fn newest_copied(
+    view: &CatalogView,
+    vault: VaultId,
+    before: UnixMillis,
+    after: UnixMillis,
+) -> Result<Vec<Snapshot>> {
+    let sources = paged(|start, limit| view.sources(start, limit))
+        .select(|source| (source.latest_at > before).then_some(source.source))?;
     let mut copied = Vec::new();
     for source in sources {
-        let snapshots = paged(|after, limit| view.snapshots_of(&source, after, limit));
+        let snapshots = paged(|start, limit| view.snapshots_of(&source, start, limit));
         for snapshot in snapshots.page_size(1).growing() {
             let snapshot = snapshot?;
-            match advances.get(&snapshot.vault) {
-                Some(advance) if snapshot.finished_at > advance.after => continue,
-                Some(advance) if snapshot.finished_at > advance.before => copied.push(snapshot),
-                _ => {}
+            if snapshot.vault == vault && snapshot.finished_at > after {
+                continue;
+            }
+            if snapshot.vault == vault && snapshot.finished_at > before {
+                copied.push(snapshot);
             }
             break;
         }
