@@ -175,6 +175,23 @@ impl Archiving {
         });
     }
 
+    /// Leaves a gap in the archive: the current segment is reported as archived, but is not stored.
+    pub fn lose_segment(&self) {
+        let archive_with = |command: &str| {
+            let quoted = command.replace('\'', "''");
+            self.server
+                .execute(&format!("ALTER SYSTEM SET archive_command = '{quoted}'"));
+            self.server.execute("SELECT pg_reload_conf()");
+            wait::until("the reload", || {
+                (self.server.query("SHOW archive_command") == command).then_some(())
+            });
+        };
+        let original = self.server.query("SHOW archive_command");
+        archive_with("true");
+        self.archive_all();
+        archive_with(&original);
+    }
+
     /// Waits until the server has marked a segment as archived.
     pub fn wait_archived(&self, name: &str) {
         wait::until("the segment to be archived", || {

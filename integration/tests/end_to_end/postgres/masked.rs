@@ -1,11 +1,13 @@
 //! Masked copies: no original value reaches the staging server, and only a complete copy replaces the previous one.
 
-use super::NO_FSYNC;
+mod benchmark;
+
+use super::{NO_FSYNC, continuous::Protected};
 use crate::sources::redis::assert_reports;
 use holdfast_integration::harness::{
     Archiving, Cluster, Output, Server,
     archiving::{AGENT, SOURCE},
-    exit_code::{CONFLICT, FAILURE, INVALID},
+    exit_code::{CONFLICT, FAILURE, FINDINGS, INVALID},
 };
 use std::{
     fs,
@@ -21,6 +23,8 @@ const SHAPE: &str = r"SELECT count(*), (SELECT count(*) FROM mailing), (SELECT c
     FROM orders o JOIN users u ON buyer = email AND o.badge = u.badge
     WHERE item = E'line\n\\.\n' AND search = to_tsvector('simple', full_name) AND profile ->> 'theme' = 'dark'";
 const EXPECTED_SHAPE: &str = "50|50|0|0";
+/// The result changes with each delivery.
+const COPY_OID: &str = "SELECT oid FROM pg_database WHERE datname = 'staging'";
 
 /// Creates the database `shop`, and returns the file of its rules.
 fn populate(server: &Server, base: &Path) -> PathBuf {
@@ -37,21 +41,27 @@ fn has_marker(path: &Path) -> bool {
     Output::of(grep).code == 0
 }
 
-fn allow_copy(cluster: &Cluster, rules: &Path, into: &str) -> Output {
+/// Runs `allow-masked-copy` for the database `shop` of a source.
+fn allow_copy(cluster: &Cluster, name: &str, source: &str, rules: &Path, into: &str) -> Output {
     let mut allow = cluster.command(&cluster.binaries().agent());
-    allow.args([
-        "allow-masked-copy",
-        "staging",
-        "--source",
-        SOURCE,
-        "--database",
-        "shop",
-        "--into",
-        into,
-    ]);
+    allow.args(["allow-masked-copy", name, "--source", source]);
+    allow.args(["--database", "shop", "--into", into]);
     allow.arg("--rules").arg(rules);
     allow.arg("--config").arg(&cluster.agent(AGENT).config);
     Output::of(allow)
+}
+
+/// The schedule is yearly, so that no run begins during the test.
+fn plan_mask(cluster: &Cluster, name: &str, source: &str) -> Output {
+    cluster.ctl([
+        "plan",
+        "mask",
+        name,
+        "--source",
+        source,
+        "--schedule",
+        "0 5 1 7 *",
+    ])
 }
 
 /// Starts a staging server, and has the agent deliver the first copy to its database `staging`.
@@ -60,20 +70,8 @@ fn deliver(cluster: &Cluster, base: &Path, rules: &Path) -> Server {
     staging.configure(&format!("{NO_FSYNC}\nlog_statement = all\n"));
     staging.start();
     let into = format!("{} dbname=staging", staging.connection());
-    let _ = allow_copy(cluster, rules, &into).ok();
-    // The schedule is yearly, so that no run begins during the test.
-    let _ = cluster
-        .ctl([
-            "plan",
-            "mask",
-            "staging",
-            "--source",
-            SOURCE,
-            "--schedule",
-            "0 5 1 7 *",
-        ])
-        .ok();
-    assert_eq!(staging.query_in("staging", SHAPE), EXPECTED_SHAPE);
+    let _ = allow_copy(cluster, "staging", SOURCE, rules, &into).ok();
+    let _ = plan_mask(cluster, "staging", SOURCE).ok();
     staging
 }
 
@@ -93,8 +91,18 @@ fn a_migration_stops_the_masked_copy_of_a_physical_backup_until_it_has_a_rule() 
     let _ = cluster.backup(SOURCE).ok();
     assert!(has_marker(server.data()));
     let staging = deliver(cluster, setup.base.path(), &rules);
+    assert_eq!(staging.query_in("staging", SHAPE), EXPECTED_SHAPE);
     let emails = || staging.query_in("staging", "SELECT string_agg(email, ',' ORDER BY id) FROM users");
     let first_emails = emails();
+
+    // Nothing is delivered after a gap in the WAL, until the next backup.
+    let drill = || cluster.ctl(["plan", "drill", "staging"]);
+    let first_copy = staging.query(COPY_OID);
+    setup.archive_all();
+    setup.lose_segment();
+    setup.archive_all();
+    assert_reports(drill(), FAILURE, "is missing from the archive");
+    assert_eq!(staging.query(COPY_OID), first_copy);
 
     server.query_in(
         "shop",
@@ -102,7 +110,6 @@ fn a_migration_stops_the_masked_copy_of_a_physical_backup_until_it_has_a_rule() 
     );
     setup.archive_all();
     let _ = cluster.backup(SOURCE).ok();
-    let drill = || cluster.ctl(["plan", "drill", "staging"]);
     // As after a kill during the replacement.
     staging.execute("ALTER DATABASE staging ALLOW_CONNECTIONS false");
     assert_reports(drill(), FAILURE, "column public.users.phone has no rule");
@@ -176,13 +183,29 @@ impl Dumped {
 fn a_masked_copy_of_a_dump_replaces_no_other_database() {
     let dumped = Dumped::start();
     let staging = deliver(&dumped.cluster, dumped.base.path(), &dumped.rules);
+    assert_eq!(staging.query_in("staging", SHAPE), EXPECTED_SHAPE);
     assert_eq!(staging.query_in("staging", "SHOW work_mem"), "7MB");
     assert_has_no_marker(&staging);
+    let use_disabled_functions = "INSERT INTO sessions (data) VALUES ('new');
+        SELECT count(*), billing_login() IS NULL, (SELECT count(*) FROM balances()) FROM sessions";
+    assert_eq!(staging.query_in("staging", use_disabled_functions), "1|t|0");
 
     let production = format!("{} dbname=shop", dumped.server.connection());
     assert_reports(dumped.mask(&production, &[]), CONFLICT, "is not a masked copy");
-    let allowed = allow_copy(&dumped.cluster, &dumped.rules, &production);
-    assert_reports(allowed, CONFLICT, "is not a masked copy");
+    let allow = |into: &str| allow_copy(&dumped.cluster, "other", SOURCE, &dumped.rules, into);
+    assert_reports(allow(&production), CONFLICT, "is not a masked copy");
+    staging.execute("CREATE ROLE locked NOLOGIN CREATEDB");
+    let without_server = format!("host={} user=postgres", dumped.base.path().display());
+    for server in [
+        format!("host={} user=locked", staging.socket_dir().display()),
+        without_server,
+    ] {
+        assert_reports(allow(&format!("{server} dbname=other")), FAILURE, "cannot log in");
+    }
+    let settings = dumped.cluster.agent(AGENT).config.with_extension("d");
+    assert!(settings.join("masked-copy-staging.toml").exists());
+    assert!(!settings.join("masked-copy-other.toml").exists());
+    assert!(!settings.join("masked-copy-other.key").exists());
 
     let into = staging.connection();
     let without_rules = ["--mask-key", "key", "--as", "copy", "--into", &into];
@@ -190,19 +213,47 @@ fn a_masked_copy_of_a_dump_replaces_no_other_database() {
         .cluster
         .ctl(["restore", SOURCE].into_iter().chain(without_rules));
     assert_reports(refused, INVALID, "--mask");
+
+    // A copy with old data is delivered and reported. The dump is older than the staging server.
+    let first_copy = staging.query(COPY_OID);
+    staging.execute("SELECT pg_sleep_until(pg_postmaster_start_time() + '1 s')");
+    dumped.cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: staging\nrpo: 1s\nsteps:\n\
+         - {{name: copy, restore: {{source: {SOURCE}, agent: {AGENT}, into: staging, masked: true}}}}\n"
+    ));
+    assert_reports(
+        plan_mask(&dumped.cluster, "staging", SOURCE),
+        FINDINGS,
+        "the RPO was",
+    );
+    assert_ne!(staging.query(COPY_OID), first_copy);
+    let status = dumped.cluster.ctl(["status", "-o", "json"]).text();
+    assert!(
+        status.contains("the last masked copy missed a target"),
+        "{status}"
+    );
 }
 
 #[test]
 fn a_run_that_delivers_a_masked_copy_is_not_a_recovery() {
-    let dumped = Dumped::start();
-    let _staging = deliver(&dumped.cluster, dumped.base.path(), &dumped.rules);
-    for _ in 0..2 {
-        let run = dumped.cluster.ctl(["plan", "run", "staging", "--yes"]).ok();
+    // The source is continuous, so each copy also has the rows that followed the dump.
+    let protected = Protected::start("CREATE TABLE users (id int PRIMARY KEY, email text)");
+    let (cluster, db) = (&protected.cluster, &protected.db);
+    let rules = db.dir().join("rules.toml");
+    fs::write(&rules, "[public.users]\nid = 'keep'\nemail = 'email'\n").unwrap();
+    let staging = deliver(cluster, db.dir(), &rules);
+    for id in 1..=2 {
+        db.sql(&format!("INSERT INTO users VALUES ({id}, '{MARKER}')"));
+        protected.wait_protected();
+        let run = cluster.ctl(["plan", "run", "staging", "--yes"]).ok();
         let text = run.text() + &run.stderr;
         assert!(text.contains("delivered a masked copy of"), "{text}");
         assert!(!text.contains("protect recovered"), "{text}");
+        let masked_rows = "SELECT count(*) FROM users WHERE email LIKE '%@example.com'";
+        assert_eq!(staging.query_in("staging", masked_rows), id.to_string());
     }
-    let status = dumped.cluster.ctl(["status", "-o", "json"]).text();
+    assert_has_no_marker(&staging);
+    let status = cluster.ctl(["status", "-o", "json"]).text();
     assert!(!status.contains("protect recovered"), "{status}");
 }
 
@@ -222,15 +273,32 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
     let _ = dumped.mask(&into("users.csv"), &["--table", "users"]).ok();
     let csv = fs::read_to_string(path("users.csv")).unwrap();
     assert!(
-        csv.starts_with("id,email,full_name,badge,token,note,plan,profile\n"),
+        csv.starts_with("id,email,full_name,badge,token,note,plan,profile,tags\n"),
         "{csv}"
     );
     assert_eq!(csv.matches("@example.com").count(), 50);
     assert!(!csv.contains(MARKER));
 
-    fs::write(&dumped.rules, RULES.replace("free", "gold")).unwrap();
+    let wrong_rules = RULES.replace("free", "gold").replace("short", "longer");
+    fs::write(&dumped.rules, wrong_rules).unwrap();
     let refused = dumped.mask(&into("refused.dump"), &[]);
-    assert_reports(refused, INVALID, "line 8: public.users.plan would violate");
+    assert_reports(
+        refused.clone(),
+        INVALID,
+        "line 8: public.users.plan would violate",
+    );
+    assert_reports(refused, INVALID, "line 10: public.users.tags has the type");
+
+    fs::write(&dumped.rules, RULES).unwrap();
+    let view = "CREATE VIEW login AS SELECT 'postgresql://shop:zqmarker@billing/shop' AS url";
+    dumped.server.query_in("shop", view);
+    let _ = dumped.cluster.backup(SOURCE).ok();
+    let refused = dumped.mask(&into("refused.dump"), &[]);
+    assert_reports(
+        refused,
+        CONFLICT,
+        "a connection string is part of view public.login",
+    );
     assert!(!path("refused.dump").exists());
 
     let file = into("proposed.toml");

@@ -1,10 +1,7 @@
 //! Tests that the restore step of a recovery plan restores each source kind, and that its recovery point precedes every
 //! lost write.
 
-use holdfast_integration::{
-    harness::{Archiving, Cluster, Server, archiving, exit_code::FINDINGS, git, redis},
-    wait,
-};
+use holdfast_integration::harness::{Archiving, Cluster, Server, archiving, exit_code::FINDINGS, git, redis};
 use serde_json::{Value, json};
 use std::fs;
 
@@ -93,19 +90,7 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     fixture.archive_all();
     let missing = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
     commit(6);
-    let archive_with = |command: &str| {
-        let quoted = command.replace('\'', "''");
-        server.execute(&format!("ALTER SYSTEM SET archive_command = '{quoted}'"));
-        server.execute("SELECT pg_reload_conf()");
-        wait::until("the reload", || {
-            (server.query("SHOW archive_command") == command).then_some(())
-        });
-    };
-    let original = server.query("SHOW archive_command");
-    // `true` reports success without archiving anything, which leaves a gap.
-    archive_with("true");
-    fixture.archive_all();
-    archive_with(&original);
+    fixture.lose_segment();
     commit(7);
     fixture.archive_all();
     let step = json!({"source": archiving::SOURCE, "agent": archiving::AGENT, "to": targets.join("gap")});

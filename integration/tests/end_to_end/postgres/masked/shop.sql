@@ -1,7 +1,7 @@
 -- Every value that must not reach a copy contains "zqmarker".
 CREATE TABLE users (
     id serial PRIMARY KEY, email varchar(100) NOT NULL UNIQUE, full_name text NOT NULL, badge int UNIQUE, token uuid,
-    note text NOT NULL, plan text CHECK (plan <> 'gold'), profile jsonb,
+    note text NOT NULL, plan text CHECK (plan <> 'gold'), profile jsonb, tags varchar(5)[],
     search tsvector GENERATED ALWAYS AS (to_tsvector('simple', full_name)) STORED);
 CREATE TABLE orders (day int, buyer text REFERENCES users (email), badge bigint REFERENCES users (badge), item text)
     PARTITION BY RANGE (day);
@@ -17,12 +17,20 @@ INSERT INTO orders SELECT id % 20, email, badge, E'line\n\\.\n' FROM users;
 INSERT INTO sessions (data) VALUES ('zqmarker');
 CREATE MATERIALIZED VIEW mailing AS SELECT email FROM users;
 SELECT lo_from_bytea(0, 'zqmarker');
-CREATE FOREIGN DATA WRAPPER remote;
-CREATE SERVER billing FOREIGN DATA WRAPPER remote;
+CREATE FOREIGN DATA WRAPPER remote OPTIONS (token 'zqmarker');
+CREATE SERVER billing FOREIGN DATA WRAPPER remote OPTIONS (host 'zqmarker');
+COMMENT ON SERVER billing IS 'host=zqmarker dbname=billing';
 CREATE USER MAPPING FOR PUBLIC SERVER billing OPTIONS (password 'zqmarker');
-CREATE FOREIGN TABLE payers (name text) SERVER billing;
+CREATE FOREIGN TABLE payers (name text) SERVER billing OPTIONS (api_key 'zqmarker');
 -- The copy would fail if the target computed this view.
 CREATE MATERIALIZED VIEW payer_names AS SELECT name FROM payers WITH NO DATA;
+-- The extension dblink is not installed, so these functions fail unless they are disabled.
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN PERFORM dblink_exec('billing', 'SELECT ''zqmarker'''); RETURN NEW; END $$;
+CREATE TRIGGER audit BEFORE INSERT ON sessions FOR EACH ROW EXECUTE FUNCTION audit();
+CREATE FUNCTION balances(OUT total int) RETURNS SETOF int LANGUAGE plpgsql AS $$
+    BEGIN RETURN QUERY SELECT * FROM dblink('billing', 'SELECT length(''zqmarker'')') AS t (total int); END $$;
+CREATE FUNCTION billing_login() RETURNS text LANGUAGE sql AS $$ SELECT 'user=shop password=zqmarker' $$;
 ALTER DATABASE shop SET app.secret = 'zqmarker';
 ALTER DATABASE shop SET work_mem = '7MB';
 ANALYZE;
