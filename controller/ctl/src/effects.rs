@@ -7,6 +7,7 @@ pub(crate) mod retention;
 use holdfast_core::Name;
 use holdfast_kind::document::{Narrowing, Setting};
 use holdfast_policy::{Policy, is_as_frequent, keeps_required_sites, keeps_schedule, retains_as_much};
+use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -17,6 +18,44 @@ pub(crate) const RELEASE_COMMITS: &str =
 /// The effects of replacing and of removing a notification channel.
 pub(crate) const CHANNEL_REPLACED: &str = "its present recipients may no longer receive alerts";
 pub(crate) const CHANNEL_REMOVED: &str = "its recipients no longer receive alerts";
+
+/// An effect. In JSON, it is its text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// People see this only if no preview lists the deletions.
+    WeakerRetention,
+    Other(String),
+}
+
+impl Effect {
+    pub(crate) fn all(texts: Vec<String>) -> Vec<Self> {
+        texts.into_iter().map(Self::Other).collect()
+    }
+
+    /// Whether to show it to a person. `has_preview` is set if a preview of retention accompanies it.
+    pub(crate) fn is_shown(&self, has_preview: bool) -> bool {
+        !(has_preview && *self == Self::WeakerRetention)
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        match self {
+            Self::WeakerRetention => "retention may delete snapshots or WAL that are retained now",
+            Self::Other(text) => text,
+        }
+    }
+}
+
+impl From<&str> for Effect {
+    fn from(text: &str) -> Self {
+        Self::Other(text.to_owned())
+    }
+}
+
+impl Serialize for Effect {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
 
 /// The kind and settings of a source, which determine the data that it backs up.
 #[derive(Clone, Copy)]
@@ -182,8 +221,8 @@ fn add_coverage_losses(settings: &[Setting], old: &Value, new: &Value, effects: 
 }
 
 /// Describes the protection that is lost when policy `new` replaces `old`. `None` stands for no policy.
-pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<String> {
-    let mut effects = Vec::new();
+pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Effect> {
+    let mut effects: Vec<Effect> = Vec::new();
     let starts_backups = |policy: &Policy| policy.is_scheduled() || policy.run_after.is_some();
     match (
         old.filter(|old| starts_backups(old)),
@@ -201,10 +240,8 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
     let (before, after) = (sites(old), sites(new));
     let dropped: Vec<&str> = before.difference(&after).map(Name::as_str).collect();
     if !dropped.is_empty() {
-        effects.push(format!(
-            "these sites no longer receive copies: {}",
-            dropped.join(", ")
-        ));
+        let text = format!("these sites no longer receive copies: {}", dropped.join(", "));
+        effects.push(Effect::Other(text));
     }
     // A policy's `after` lists the sites that must hold a backup before it is acknowledged.
     let drops_required_site = match (old, new) {
@@ -226,7 +263,7 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
         }
     }
     if !retains_as_much(new, old_without_sites.as_ref()) {
-        effects.push(retention::GENERAL_EFFECT.into());
+        effects.push(Effect::WeakerRetention);
     }
     if old.is_some_and(|old| old.test_restore.is_some()) && new.is_none_or(|new| new.test_restore.is_none()) {
         effects.push("test restores are no longer scheduled".into());
@@ -366,7 +403,8 @@ mod tests {
             let [old, new] = [old, new].map(|fields| {
                 Policy::from_json(&format!(r#"{{"kind":"Policy","name":"p",{fields}}}"#)).unwrap()
             });
-            of_policy(Some(&old), Some(&new)).join("\n")
+            let effects = of_policy(Some(&old), Some(&new));
+            Vec::from_iter(effects.iter().map(Effect::as_str)).join("\n")
         };
         let (required, copied) = (r#""after":["a"]"#, r#""sites":["a"]"#);
         assert!(stated(required, r#""after":[]"#).contains("no longer receive copies: a"));

@@ -133,7 +133,7 @@ async fn apply_and_report(
 }
 
 fn warn(change: &Change, has_preview: bool) {
-    for loss in &retention::shown_effects(&change.warnings, has_preview) {
+    for loss in change.shown_warnings(has_preview) {
         message!("warning: {}: {}", change.title, escape(loss));
     }
 }

@@ -1,6 +1,6 @@
 //! The effect of an operation that waits for two-person approval, derived from the parameters that the approval covers.
 
-use super::{Coverage, RELEASE_COMMITS, of_group_or_store, of_policy, of_source};
+use super::{Coverage, Effect, RELEASE_COMMITS, of_group_or_store, of_policy, of_source};
 use holdfast_policy::{Policy, RestoreStep};
 use holdfast_recovery::{Operation, RecoveryPlan};
 use serde_json::Value;
@@ -11,21 +11,21 @@ const REPLACES_DATA: &str =
     "replaces existing data on the target server; changes made to it since the backup are lost";
 
 /// Returns one sentence for each effect of the action, or none if this version does not know the action.
-pub(crate) fn describe(action: &str, details: &Value) -> Vec<String> {
+pub(crate) fn describe(action: &str, details: &Value) -> Vec<Effect> {
     let (before, after) = (&details["before"], &details["after"]);
     let mut effects = match action {
-        "restore.run" => vec![restore(details).into()],
+        "restore.run" => vec![Effect::from(restore(details))],
         "source.put" => source(before, after),
         "policy.put" | "policy.delete" => of_policy(policy(before).as_ref(), policy(after).as_ref()),
-        "group.put" | "store.put" => of_group_or_store(before, after),
-        "plan.run" | "plan.resume" => plan(details),
-        "agent.delete" | "agent.replace" => vec![format!(
+        "group.put" | "store.put" => Effect::all(of_group_or_store(before, after)),
+        "plan.run" | "plan.resume" => Effect::all(plan(details)),
+        "agent.delete" | "agent.replace" => vec![Effect::Other(format!(
             "revokes the host's present agent, which then backs up nothing; if PostgreSQL waits for it, all commits \
              are blocked until you {RELEASE_COMMITS}"
-        )],
+        ))],
         _ => Vec::new(),
     };
-    effects.extend(summary(action).map(str::to_owned));
+    effects.extend(summary(action).map(Effect::from));
     effects
 }
 
@@ -109,7 +109,7 @@ fn restore(spec: &Value) -> &'static str {
 }
 
 /// Describes the protection that is lost when a source and its policy change.
-fn source(before: &Value, after: &Value) -> Vec<String> {
+fn source(before: &Value, after: &Value) -> Vec<Effect> {
     let [old, new] = [before, after].map(|record| {
         let (kind, settings) = (
             record["spec"]["kind"].as_str(),
@@ -123,7 +123,7 @@ fn source(before: &Value, after: &Value) -> Vec<String> {
     let mut effects = Vec::new();
     if let (Some(old), Some(new)) = (&old, &new) {
         let [old, new] = [old, new].map(|(kind, settings)| Coverage { kind, settings });
-        effects = of_source(old, new);
+        effects = Effect::all(of_source(old, new));
     }
     effects.extend(of_policy(
         policy(&before["policy"]).as_ref(),
@@ -182,10 +182,17 @@ mod tests {
     fn restores_state_whether_they_replace_data() {
         let files =
             |in_place| json!({"target": "/srv", "in_place": in_place, "options": {"overwrite": false}});
-        assert_eq!(describe("restore.run", &files(true)), [REPLACES_FILES]);
-        assert!(!describe("restore.run", &files(false))[0].contains("replace"));
+        assert_eq!(
+            describe("restore.run", &files(true)),
+            [Effect::from(REPLACES_FILES)]
+        );
+        assert!(
+            !describe("restore.run", &files(false))[0]
+                .as_str()
+                .contains("replace")
+        );
         let keys = json!({"target": "cache", "options": r#"{"keys": {"replace": true}}"#});
-        assert_eq!(describe("restore.run", &keys), [REPLACES_DATA]);
+        assert_eq!(describe("restore.run", &keys), [Effect::from(REPLACES_DATA)]);
 
         let restore = json!({"source": "h/a", "agent": "h", "to": "/srv"});
         let plan =
@@ -193,7 +200,7 @@ mod tests {
         assert_eq!(describe("plan.run", &json!({"plan": plan})).len(), 1);
         let resumed = json!({"plan": plan, "decision": {"resume": {"in_place": true}}});
         assert_eq!(
-            describe("plan.resume", &resumed)[0],
+            describe("plan.resume", &resumed)[0].as_str(),
             format!("step files {REPLACES_FILES}")
         );
     }

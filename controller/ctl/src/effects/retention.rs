@@ -14,9 +14,6 @@ use serde_json::Value;
 /// Maximum number of sources that the text describes. JSON has the others.
 const DESCRIBED_MAX: usize = 20;
 
-/// The effect of weaker retention. JSON always has it; people see it only if there is no preview.
-pub(crate) const GENERAL_EFFECT: &str = "retention may delete snapshots or WAL that are retained now";
-
 row! {
     /// What retention deletes after a change, in its stable JSON form.
     #[derive(Serialize)]
@@ -123,13 +120,6 @@ pub(crate) fn announce(preview: Result<Option<RetentionPreview>>) -> Option<Rete
         None
     });
     preview.inspect(RetentionPreview::announce)
-}
-
-/// The effects to show to a person. A preview replaces [`GENERAL_EFFECT`].
-pub(crate) fn shown_effects(effects: &[String], has_preview: bool) -> Vec<String> {
-    let mut shown = effects.to_vec();
-    shown.retain(|effect| !has_preview || effect != GENERAL_EFFECT);
-    shown
 }
 
 fn assignment(source: &SourceRef, policy: String) -> v1::PolicyAssignment {

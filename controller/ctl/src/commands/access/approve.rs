@@ -4,7 +4,7 @@ use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, Control, pages, request_id},
     effects::{
-        self,
+        self, Effect,
         retention::{self, RetentionPreview},
     },
     output::{self, Format, Row, columns},
@@ -64,7 +64,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
         Format::Name => output::print(&format!("{id}\n")),
         Format::Table | Format::Wide => {
             let preview = row.preview_retention(cluster).await;
-            row.effects = retention::shown_effects(&row.effects, matches!(preview, Ok(Some(_))));
+            row.omit_previewed_effects(&preview);
             output::print(&row.text()?)?;
             retention::announce(preview);
             if row.can_approve {
@@ -166,7 +166,7 @@ row! {
         action: String,
         object: String,
         /// A description of the operation's effects.
-        pub(crate) effects: Vec<String> = effects::approval::describe(&action, &parse_details(&details)),
+        effects: Vec<Effect> = effects::approval::describe(&action, &parse_details(&details)),
         pub(crate) details: serde_json::Value = parse_details(&details),
         requested_by: String,
         requested_at: Option<String>,
@@ -193,6 +193,12 @@ impl ApprovalRow {
         retention::of_operation(cluster, &self.action, &self.object, &self.details).await
     }
 
+    /// Removes the effects that the result of [`Self::preview_retention`] states more precisely.
+    pub(crate) fn omit_previewed_effects(&mut self, preview: &Result<Option<RetentionPreview>>) {
+        let has_preview = matches!(preview, Ok(Some(_)));
+        self.effects.retain(|effect| effect.is_shown(has_preview));
+    }
+
     fn operation(&self) -> String {
         escape(format!("{} {}", self.action, self.object).trim_end())
     }
@@ -207,7 +213,7 @@ impl ApprovalRow {
         let effects = self
             .effects
             .iter()
-            .map(|effect| ["effect     ", &escape(effect), "\n"].concat());
+            .map(|effect| ["effect     ", &escape(effect.as_str()), "\n"].concat());
         let effects: String = effects.collect();
         Ok(escape_lines(&format!(
             "request    {} ({state})\nrequester  {}\noperation  {}\n{effects}expires    {}\ndetails    {}",

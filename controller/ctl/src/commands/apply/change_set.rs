@@ -9,7 +9,10 @@ use crate::{
     cluster::{Cluster, Control},
     commands::stores,
     document::Document,
-    effects::retention::{self, RetentionPreview},
+    effects::{
+        Effect,
+        retention::{self, RetentionPreview},
+    },
 };
 use holdfast_core::{ErrorKind, Fault, Name, Result, fault::invalid};
 use holdfast_proto::v1;
@@ -43,7 +46,7 @@ pub(crate) struct Change {
     pub(crate) diff: String,
     /// How the change reduces protection.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Effect>,
     /// The controller's remarks, including what it did not test.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,
@@ -62,7 +65,7 @@ pub(crate) struct Applied {
     pub(crate) outcome: &'static str,
     /// How the change reduces protection.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Effect>,
 }
 
 /// The documents that took effect, and the error that stopped the remaining ones.
@@ -70,6 +73,14 @@ pub(crate) struct Applied {
 pub(crate) struct Outcome {
     pub(crate) applied: Vec<Applied>,
     pub(crate) error: Option<Fault>,
+}
+
+impl Change {
+    /// The warnings for a person. `has_preview` is set if a preview of retention accompanies them.
+    pub(crate) fn shown_warnings(&self, has_preview: bool) -> Vec<&str> {
+        let shown = self.warnings.iter().filter(|effect| effect.is_shown(has_preview));
+        shown.map(Effect::as_str).collect()
+    }
 }
 
 impl ChangeSet {
@@ -131,7 +142,7 @@ impl ChangeSet {
                 Document::Store(store) => {
                     let sent = stores::put(cluster, store, self.credentials.get(&store.name)).await;
                     sent.map(|(outcome, findings)| {
-                        let announced = std::mem::replace(&mut change.warnings, findings);
+                        let announced = std::mem::replace(&mut change.warnings, Effect::all(findings));
                         announce(&change);
                         change.warnings.splice(..0, announced);
                         outcome_of(outcome)

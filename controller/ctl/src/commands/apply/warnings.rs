@@ -3,7 +3,7 @@
 use super::json;
 use crate::{
     document::Document,
-    effects::{self, Coverage, RELEASE_COMMITS},
+    effects::{self, Coverage, Effect, RELEASE_COMMITS},
     prompt,
     rows::SourceRow,
 };
@@ -63,7 +63,7 @@ impl Current {
 
     /// Describes each way in which applying `document` reduces protection. `all` holds every document of the same
     /// `apply`.
-    pub(super) fn losses(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
+    pub(super) fn losses(&self, document: &Document, all: &[Document]) -> Result<Vec<Effect>> {
         if let Document::Policy(new) = document {
             let old = self.policies.get(new.name.as_str());
             return Ok(old
@@ -74,7 +74,7 @@ impl Current {
             return Ok(Vec::new());
         };
         let (old, new) = (json(before)?, json(document)?);
-        let (mut losses, policy_names) = match (document, Coverage::of(&old), Coverage::of(&new)) {
+        let (losses, policy_names) = match (document, Coverage::of(&old), Coverage::of(&new)) {
             (Document::Source(_), Some(before), Some(after)) => {
                 let assigned = self
                     .sources
@@ -93,6 +93,7 @@ impl Current {
             (Document::Store(_), ..) => (effects::of_group_or_store(&old, &new), None),
             _ => (Vec::new(), None),
         };
+        let mut losses = Effect::all(losses);
         if let Some((before, after)) = policy_names
             && before != after
         {
@@ -103,7 +104,7 @@ impl Current {
 
     /// Describes the protection that is lost by switching from the policy named `before` to the one named `after`. A
     /// definition of `after` in `all` takes precedence over the catalog's.
-    fn policy_switch_losses(&self, before: &str, after: &str, all: &[Document]) -> Vec<String> {
+    fn policy_switch_losses(&self, before: &str, after: &str, all: &[Document]) -> Vec<Effect> {
         let applied = all.iter().find_map(|document| match document {
             Document::Policy(policy) if policy.name.as_str() == after => Some(&**policy),
             _ => None,
@@ -116,9 +117,9 @@ impl Current {
         let changes = effects::of_policy(self.policies.get(before), policy);
         changes
             .into_iter()
-            .map(|change| match change.as_str() {
-                effects::retention::GENERAL_EFFECT => change,
-                _ => format!("with policy {after}, {change}"),
+            .map(|change| match change {
+                Effect::WeakerRetention => Effect::WeakerRetention,
+                Effect::Other(text) => Effect::Other(format!("with policy {after}, {text}")),
             })
             .collect()
     }

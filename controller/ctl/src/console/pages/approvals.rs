@@ -10,7 +10,6 @@ use crate::{
         },
         view::{difference, paging::Paged},
     },
-    effects::retention,
 };
 use axum::{Form, extract::Query};
 use futures::future::join_all;
@@ -41,7 +40,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     }
     let previews = join_all(previews).await;
     for (request, preview) in requests.items.iter_mut().zip(&previews) {
-        request.effects = retention::shown_effects(&request.effects, matches!(preview, Ok(Some(_))));
+        request.omit_previewed_effects(preview);
     }
     let previews: Value = previews.into_iter().map(section).collect();
     let requests = requests.map(|request| {

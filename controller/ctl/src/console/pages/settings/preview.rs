@@ -18,7 +18,6 @@ use crate::{
         },
     },
     document::{self, Document},
-    effects::retention,
 };
 use holdfast_core::{
     Result,
@@ -115,7 +114,7 @@ fn change_view(change: &Change, has_preview: bool) -> Value {
         change => change.change,
         // The first line is the title.
         lines => change.diff.lines().skip(1).map(str::to_owned).collect::<Value>(),
-        warnings => Serde(retention::shown_effects(&change.warnings, has_preview)),
+        warnings => Serde(change.shown_warnings(has_preview)),
         notes => Serde(&change.notes),
     }
 }
