@@ -16,4 +16,5 @@ pub mod kinds;
 mod on_change;
 mod protect;
 mod restore;
+mod step_advice;
 mod supervisor;

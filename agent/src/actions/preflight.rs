@@ -13,7 +13,10 @@ use super::{
     check, command,
     projection::{Overlap, Projection},
 };
-use crate::restore::{by_kind, consent::Consent, job};
+use crate::{
+    restore::{by_kind, consent::Consent, job},
+    step_advice::for_step,
+};
 use holdfast_core::{Code, ErrorKind, Fault, Result, SnapshotId, fault};
 use holdfast_driver_postgres::{
     config::standby,
@@ -69,7 +72,9 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
             Err(error) if error.kind == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
                 // Hide the placeholder directory that `absent_target` adds to paths.
-                let text = error.message_with_hint().replace(&format!("/{ABSENT_DIR}"), "");
+                let text = for_step(error)
+                    .message_with_hint()
+                    .replace(&format!("/{ABSENT_DIR}"), "");
                 // If the dry run with an empty target failed with the same error, the target's content is not the
                 // cause. Report the error once, as a failure rather than an obstacle.
                 preflight.obstacles.retain(|obstacle| *obstacle != text);
@@ -256,7 +261,7 @@ impl Preflight<'_> {
                     // and succeeds if only the target server is.
                     self.open(&spec.snapshot).await?;
                 }
-                self.obstacles.push(fault.message_with_hint());
+                self.obstacles.push(for_step(fault).message_with_hint());
             }
             Err(error) => return Err(error),
         }
@@ -406,7 +411,8 @@ impl Preflight<'_> {
     fn record_if_obstacle<T>(&mut self, outcome: &Result<T>) -> bool {
         let kinds = [ErrorKind::Conflict, ErrorKind::NoSpace];
         let obstacle = outcome.as_ref().err().filter(|error| kinds.contains(&error.kind));
-        self.obstacles.extend(obstacle.map(ToString::to_string));
+        self.obstacles
+            .extend(obstacle.map(|fault| for_step(fault.clone()).message));
         obstacle.is_some()
     }
 

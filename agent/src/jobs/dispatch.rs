@@ -4,6 +4,7 @@ use super::{backup, inventory, low_priority};
 use crate::{
     actions,
     restore::{by_kind, host, job, service::RestoreService, test_restore, undo},
+    step_advice,
 };
 use holdfast_core::{Code, Fault, Result, SourceRef, fault};
 use holdfast_driver_postgres::jobs::{cluster, configuration};
@@ -40,6 +41,11 @@ pub(super) async fn execute(
         }
         Err(error) => {
             tracing::warn!(%error, "job failed");
+            let error = if is_plan_step(offer) {
+                step_advice::for_step(error)
+            } else {
+                error
+            };
             JobResult {
                 stats: Some(context.stats.snapshot()),
                 findings: Vec::from_iter(failure_finding(context, &error)),
@@ -75,7 +81,8 @@ async fn dispatch(
         }
         Some(Kind::Restore(spec)) => job::run(context, &source_of(offer)?, spec).await,
         Some(Kind::ClusterRestore(spec)) => {
-            let (source, is_plan_step) = (source_of(offer)?, !offer.may_start_privately);
+            let source = source_of(offer)?;
+            let is_plan_step = is_plan_step(offer);
             let notes = match is_plan_step {
                 true => Box::pin(configuration::prepare(context, &source, spec)).await?,
                 false => Vec::new(),
@@ -100,6 +107,10 @@ async fn dispatch(
             "this agent does not support that kind of job; upgrade it",
         )),
     }
+}
+
+fn is_plan_step(offer: &JobOffer) -> bool {
+    !offer.may_start_privately
 }
 
 fn backup_result(outcome: backup::BackupOutcome) -> JobResult {

@@ -80,6 +80,22 @@ pub enum Code {
     Saved,
     /// The new snapshot lacks data, or its copy is doubtful.
     Gap,
+    /// The failure of a restore advises `--in-place`.
+    NeedsInPlace,
+    /// It advises `--replace`.
+    NeedsReplace,
+    /// It advises `--as`.
+    NeedsRename,
+    /// It advises `--as` or `--replace`.
+    NeedsRenameOrReplace,
+    /// It advises `--existing`.
+    NeedsExisting,
+    /// It advises `--no-owner`.
+    NeedsNoOwner,
+    /// It advises `--tablespace`.
+    NeedsTablespace,
+    /// It advises `--accept-loss`.
+    NeedsAcceptLoss,
 }
 
 impl Code {

@@ -92,6 +92,12 @@ pub enum RestoreError {
         /// Why the target was refused.
         reason: &'static str,
     },
+    /// The target has entries, and the restore is not in place.
+    #[error(
+        "cannot restore into {0}: it is not empty; choose another directory, or use --in-place to restore over the \
+         existing files or resume an interrupted restore"
+    )]
+    NotEmpty(String),
     /// The target does not have enough free space.
     #[error("nothing was restored: {0}")]
     NoRoom(crate::plan::DiskSpace),
@@ -236,6 +242,7 @@ impl HasKind for RestoreError {
         match self.cause() {
             Self::Fetch(fault) | Self::Fault(fault) => fault.code,
             Self::Repo(error) | Self::Damaged { reason: error, .. } => error.code(),
+            Self::NotEmpty(_) => Some(Code::NeedsInPlace),
             _ => None,
         }
     }
@@ -254,7 +261,7 @@ impl HasKind for RestoreError {
             Self::At { source, .. } => source.kind(),
             Self::NoSuchPath(_) | Self::NoMatch(_) | Self::NoSuchSnapshot(_) => ErrorKind::NotFound,
             Self::WrongKind { .. } | Self::Invalid(_) => ErrorKind::Invalid,
-            Self::Target { .. } | Self::Changed(_) => ErrorKind::Conflict,
+            Self::Target { .. } | Self::NotEmpty(_) | Self::Changed(_) => ErrorKind::Conflict,
             Self::NotAllowed { .. } | Self::Exposed(_) => ErrorKind::Denied,
             Self::NoRoom(_) => ErrorKind::NoSpace,
             Self::Io { source, .. } => ErrorKind::of_io(source),

@@ -15,41 +15,6 @@ use holdfast_job::stored;
 use holdfast_policy::format_duration;
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
-/// Pairs of a phrase in an agent's message that mentions a `holdfastctl restore` option, and its replacement, which
-/// names the equivalent key of a plan.
-const OPTION_REPLACEMENTS: [(&str, &str); 15] = [
-    // The command that runs the plan explains how to repeat a step.
-    (", start it again with --in-place", ""),
-    (", and repeat the restore with --in-place to resume", ""),
-    (
-        "run the same command with --in-place to resume",
-        "repeat the step",
-    ),
-    (
-        "use --in-place to restore over the existing files or resume an interrupted restore",
-        "set `in_place: true` (to resume a failed step, retry it with --in-place)",
-    ),
-    (
-        "use --existing skip or replace",
-        "set `existing` to `skip` or `replace`",
-    ),
-    ("use --database with --as", "set `database` and `rename`"),
-    ("--no-owner", "`no_owner: true`"),
-    ("--replace", "`replace: true`"),
-    ("use --as", "set `rename`"),
-    ("--tablespace NAME=DIR", "`tablespaces`"),
-    ("(--to,", "(`to`,"),
-    ("with --server-program or with", "with"),
-    ("--accept-loss", "`accept_loss: true`"),
-    ("--strip-prefix", "`strip_prefix`"),
-    ("--path specifies", "`paths` specifies"),
-];
-
-/// Replaces the command-line options in an agent's message with the equivalent keys of a plan.
-fn in_plan_terms(text: &str) -> String {
-    (OPTION_REPLACEMENTS.iter()).fold(text.to_owned(), |text, (option, key)| text.replace(option, key))
-}
-
 /// Finishes a step whose jobs have all ended.
 pub(super) fn finish(
     view: &CatalogView,
@@ -78,10 +43,6 @@ fn failure_outcome(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcom
         .or_else(|| failed_jobs().next())?;
     let (agent, timeout) = (&job.agent, format_duration(step.task.timeout_ms));
     let error = job.outcome.as_ref().map_or("", |outcome| outcome.error.as_str());
-    let error = match step.task.operation {
-        Operation::Restore(_) => in_plan_terms(error),
-        _ => error.to_owned(),
-    };
     let reason = match (job.state, &run.stop) {
         (JobState::Cancelled, _) if step.timed_out && job.started_at == 0 => {
             format!("agent {agent} did not accept the job within {timeout}; check that it is connected")
@@ -121,12 +82,7 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
         let notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
         for note in notes {
             if !matches!(note.code(), Code::Result | Code::RecoveryPoint | Code::Plan) {
-                run.add_finding(Finding::new(
-                    &subject,
-                    &note.why,
-                    &in_plan_terms(&note.fix),
-                    false,
-                ));
+                run.add_finding(Finding::new(&subject, &note.why, &note.fix, false));
             }
         }
     }
@@ -206,35 +162,9 @@ fn record_preflight_findings(run: &mut Run, jobs: &[Job], agent: &Name) {
         }
         let is_blocking = is_failure && task.is_none_or(|(_, is_required)| is_required);
         let subject = format!("step {name} on {agent}");
-        let (problem, remedy) = (in_plan_terms(problem), in_plan_terms(remedy));
         run.add_finding(Finding {
             reported_by: Some(agent.clone()),
-            ..Finding::new(&subject, &problem, &remedy, is_blocking)
+            ..Finding::new(&subject, problem, remedy, is_blocking)
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_interrupted_step_does_not_advise_the_options_of_restore() {
-        for (text, expected) in [
-            (
-                "it is in the target, start it again with --in-place",
-                "it is in the target",
-            ),
-            (
-                "check the log, and repeat the restore with --in-place to resume",
-                "check the log",
-            ),
-            (
-                "interrupted; run the same command with --in-place to resume",
-                "interrupted; repeat the step",
-            ),
-        ] {
-            assert_eq!(in_plan_terms(text), expected);
-        }
     }
 }

@@ -138,13 +138,7 @@ impl Destination {
                 _ if self.is_claimed => {}
                 // A new ext4 file system contains this directory.
                 LOST_AND_FOUND if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) => {}
-                _ => {
-                    return Err(RestoreError::Target {
-                        target,
-                        reason: "it is not empty; choose another directory, or use --in-place to restore over the \
-                             existing files or resume an interrupted restore",
-                    });
-                }
+                _ => return Err(RestoreError::NotEmpty(target)),
             }
         }
         Ok(true)

@@ -278,7 +278,7 @@ async fn a_target_in_use_is_refused_unless_in_place() {
     let error = restore(&snapshot, to.path(), RestoreOptions::default())
         .await
         .unwrap_err();
-    assert!(matches!(error, RestoreError::Target { .. }), "{error}");
+    assert!(matches!(error, RestoreError::NotEmpty(_)), "{error}");
     assert_eq!(fs::read(root.join("file")).unwrap(), b"old");
 
     let options = RestoreOptions {

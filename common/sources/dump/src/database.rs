@@ -27,7 +27,7 @@ use crate::{
     table,
 };
 use contents::Entry;
-use holdfast_core::{ErrorKind, HasKind as _, JobId};
+use holdfast_core::{Code, ErrorKind, HasKind as _, JobId};
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     path::Path,
@@ -163,7 +163,7 @@ impl Archive<'_> {
             .iter()
             .chain(&["permission denied for ", "permission denied to "]);
         if !self.no_owner && phrases.any(|phrase| message.contains(phrase)) {
-            return error.advise(roles::NO_OWNER);
+            return error.advise(roles::NO_OWNER).with_code(Code::NeedsNoOwner);
         }
         error
     }

@@ -17,6 +17,8 @@ const LINE_LEN_MAX: usize = 300;
 
 /// The line that a parallel `pg_restore` adds to any error.
 const WORKER_FAILED: &str = "a worker process died unexpectedly";
+/// Starts PostgreSQL's error about a role that does not exist.
+const MISSING_ROLE: &str = "ERROR:  role \"";
 
 /// Known causes of errors: a phrase in the program's message, the error kind, and advice, which may be empty. The
 /// programs report causes only as text. The first match applies.
@@ -79,7 +81,7 @@ const CAUSES: &[(&str, ErrorKind, &str)] = &[
         "this dump needs the lc_monetary of its source; restore the database into a server with that setting, or take a new dump",
     ),
     (
-        "ERROR:  role \"",
+        MISSING_ROLE,
         ErrorKind::Conflict,
         "create the role on the target; --no-owner omits owners and privileges, but not policies",
     ),
@@ -227,7 +229,9 @@ impl DumpError {
         }
     }
 
-    pub(crate) fn with_code(self, code: Code) -> Self {
+    /// Sets the code by which callers recognise the error.
+    #[must_use]
+    pub fn with_code(self, code: Code) -> Self {
         Self {
             code: Some(code),
             ..self
@@ -305,7 +309,7 @@ impl DumpError {
                 "{program} failed: {text}{}",
                 advice.map_or_else(String::new, |advice| format!("; {advice}"))
             ),
-            code: None,
+            code: cause.and_then(|(phrase, ..)| (*phrase == MISSING_ROLE).then_some(Code::NeedsNoOwner)),
             contested_table: None,
             is_unexplained: cause.is_none(),
             failures: Vec::new(),

@@ -6,7 +6,7 @@ use crate::{
     provider::is_internal_role,
     sql::{self, Statement, position},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{Code, ErrorKind, HasKind as _};
 use std::collections::BTreeSet;
 
 /// Advice for a role that cannot restore owners or privileges.
@@ -109,6 +109,7 @@ impl Creation<'_> {
             .map_err(|error| match error.kind() {
                 ErrorKind::Denied => error
                     .advise(NO_OWNER)
+                    .with_code(Code::NeedsNoOwner)
                     .context("cannot restore the roles and owners"),
                 _ => error.context("cannot create the roles"),
             })?;

@@ -1,6 +1,7 @@
 //! Finds the side effects of a restore on the target, beyond the objects that it restores.
 
 use crate::{Client, DumpError, Result, sql::literal};
+use holdfast_core::Code;
 
 /// Returns a warning if a new table in `schema` would join publications.
 pub(crate) fn of_new_table(target: &Client, schema: &str) -> Result<Option<String>> {
@@ -96,7 +97,8 @@ pub fn of_replaced_database(client: &Client, name: &str) -> Result<Option<String
         return Err(DumpError::conflict(format!(
             "database {name:?} has the replication slots {slots}, which cannot follow its replacement; drop them with \
              pg_drop_replication_slot(), and set up their consumers again afterwards, or use --as"
-        )));
+        ))
+        .with_code(Code::NeedsRename));
     }
     let query = format!(
         "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = {quoted}"

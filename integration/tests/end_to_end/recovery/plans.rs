@@ -244,6 +244,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
         .expect_code(FAILURE)
         .json();
     assert_eq!(step(&run, "files")["state"], "failed");
+    assert!(run.to_string().contains("set `in_place: true`"), "{run}");
     let run = app
         .ctl("plan resume shop --retry files --in-place -o json")
         .expect_code(FAILURE)

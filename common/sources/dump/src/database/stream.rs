@@ -2,6 +2,7 @@
 
 use super::sessions;
 use crate::{Client, DumpError, Result, sql::literal};
+use holdfast_core::Code;
 
 /// Maximum number of attempts to rename the database before the agent has connected again.
 const ATTEMPTS_MAX: u32 = 3;
@@ -27,7 +28,8 @@ pub fn check_stream(client: &Client, name: &str) -> Result<bool> {
     Err(DumpError::conflict(format!(
         "database {name:?} is streamed by an agent, and the restoring role may not end its sessions; {remedy}, stop \
          that agent during the restore, or use --as"
-    )))
+    ))
+    .with_code(Code::NeedsRename))
 }
 
 /// Ends the stream's sessions in the database `name`, and runs `script`, which renames that database to `replaced`.

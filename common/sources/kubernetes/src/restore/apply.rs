@@ -19,7 +19,7 @@ use crate::{
     error::{Failure, Outcome},
     object::{self, CLAIMS, DEFINITIONS, Identity, VOLUMES},
 };
-use holdfast_core::{ErrorKind, Result, count_of, fault};
+use holdfast_core::{Code, ErrorKind, Result, count_of, fault};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
@@ -202,7 +202,7 @@ impl RestoreRun<'_> {
                     "{id} already exists, so nothing was restored; use --existing skip or replace{}",
                     self.audience.plan_advice()
                 );
-                return Err(fault::conflict(message));
+                return Err(fault::conflict(message).with_code(Code::NeedsExisting));
             }
         }
         Ok(())

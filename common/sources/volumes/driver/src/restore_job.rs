@@ -10,7 +10,7 @@ use crate::{
         section,
     },
 };
-use holdfast_core::{ErrorKind, Fault, HasKind as _, Result, count_of, escape, fault};
+use holdfast_core::{Code, ErrorKind, Fault, HasKind as _, Result, count_of, escape, fault};
 use holdfast_engine::{
     blocking::blocking,
     cancel::CANCEL_POLL_INTERVAL,
@@ -100,7 +100,9 @@ pub(super) async fn run(
                 "volume {} is not empty; {remedy} restore under another name with --volume NAME=TARGET",
                 target.name
             );
-            return Err(failure(ErrorKind::Conflict, text));
+            let mut fault = failure(ErrorKind::Conflict, text);
+            fault.code = (!requested.replace).then_some(Code::NeedsReplace);
+            return Err(fault);
         }
         (target.is_new, target.existing) = (false, Some(existing));
     }

@@ -1,7 +1,7 @@
 //! Restores one or all databases of a logical PostgreSQL dump into a running server, the *target*.
 
 use super::{Dump, DumpRestorer, Options};
-use holdfast_core::{Code, HasKind as _, count_of};
+use holdfast_core::{Code, Fault, HasKind as _, count_of};
 use holdfast_dump::{
     Client, Content, DumpError,
     database::{self, MANUAL_RESTORE, Restored},
@@ -127,7 +127,9 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
                 let mut message = error.to_string();
                 message += &describe_progress(&names, index);
                 message.extend(report.notes.iter().flat_map(|note| ["; ", note.as_str()]));
-                return Err(DumpError::new(error.kind(), message).into());
+                let mut fault = Fault::from(DumpError::new(error.kind(), message));
+                fault.code = error.code();
+                return Err(fault.into());
             }
             restored => restored?,
         };
@@ -200,7 +202,9 @@ pub(super) fn check_early(
     if sessions.is_some() {
         refuse_ambiguous_replacement(restorer, &[name], name)?;
     }
-    refuse(name, replacement_problem(sessions, &restorer.options))?;
+    if let Some(error) = replacement_problem(name, sessions, &restorer.options) {
+        return Err(error.into());
+    }
     database::check_stream(&client, name)?;
     Ok(())
 }
@@ -216,20 +220,23 @@ fn count_sessions(client: &Client, name: &str) -> Result<Option<u64>> {
 }
 
 /// Why a database with this result of `count_sessions` cannot be created or replaced.
-fn replacement_problem(sessions: Option<u64>, options: &Options) -> Option<&'static str> {
-    match sessions {
-        Some(_) if !options.replace => {
-            Some("already exists; use --database with --as for another name, or --replace")
-        }
-        Some(1..) => Some("is in use; disconnect its sessions, or use --as"),
-        _ => None,
-    }
+fn replacement_problem(name: &str, sessions: Option<u64>, options: &Options) -> Option<DumpError> {
+    let (problem, code) = match sessions {
+        Some(_) if !options.replace => (
+            "already exists; use --database with --as for another name, or --replace",
+            Code::NeedsRenameOrReplace,
+        ),
+        Some(1..) => (
+            "is in use; disconnect its sessions, or use --as",
+            Code::NeedsRename,
+        ),
+        _ => return None,
+    };
+    Some(refusal(name, problem).with_code(code))
 }
 
-fn refuse(name: &str, problem: Option<&str>) -> Result<()> {
-    problem.map_or(Ok(()), |problem| {
-        Err(DumpError::conflict(format!("database {name:?} {problem}")).into())
-    })
+fn refusal(name: &str, problem: &str) -> DumpError {
+    DumpError::conflict(format!("database {name:?} {problem}"))
 }
 
 /// Compares the dump's roles with the target's. Returns the roles to create, and notes on the differences
@@ -264,7 +271,7 @@ fn plan_roles(
         if !missing.is_empty() {
             notes.push(format!(
                 "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
-                 create them, or use --globals or --no-owner",
+                 create them, or use --globals or --no-owner (in a plan's step, set `no_owner: true`)",
                 list_first(&missing, LISTED_MAX)
             ));
         }
@@ -298,7 +305,7 @@ fn untried(client: &Client, steps: &[Step<'_>], options: &Options) -> Result<Vec
         let advice = if options.no_owner {
             ""
         } else {
-            "; if it refuses owners or privileges, use --no-owner"
+            "; if it refuses owners or privileges, use --no-owner (in a plan's step, set `no_owner: true`)"
         };
         notes.push(format!(
             "the restoring role is not a superuser, and a dry run loads no definitions, so the target may still refuse some{advice}"
@@ -350,17 +357,26 @@ fn plan<'s>(client: &Client, dump: &'s Dump, restorer: &'s DumpRestorer) -> Resu
         let problem = match sessions {
             // A full restore skips empty databases that the target already has, usually `postgres` and `template1`.
             Some(_) if source.is_empty && options.database.is_none() => continue,
-            None if is_rows_only => {
-                Some("does not exist, and the dump contains rows only; create its tables first")
+            None if is_rows_only => Some(refusal(
+                name,
+                "does not exist, and the dump contains rows only; create its tables first",
+            )),
+            Some(_) if is_rows_only => {
+                (database::count_rows(&client.in_database(name), false)? > 0).then(|| {
+                    refusal(
+                        name,
+                        "already has rows; a dump of rows is loaded only into empty tables",
+                    )
+                })
             }
-            Some(_) if is_rows_only => (database::count_rows(&client.in_database(name), false)? > 0)
-                .then_some("already has rows; a dump of rows is loaded only into empty tables"),
-            _ => replacement_problem(sessions, options),
+            _ => replacement_problem(name, sessions, options),
         };
         if sessions.is_some() {
             refuse_ambiguous_replacement(restorer, &names, name)?;
         }
-        refuse(name, problem)?;
+        if let Some(error) = problem {
+            return Err(error.into());
+        }
         if is_rows_only {
             database::check_triggers(&client.in_database(name))?;
         } else {

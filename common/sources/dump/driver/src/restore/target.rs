@@ -1,7 +1,7 @@
 //! Decides which state of a continuous source a restore delivers, before any server starts.
 
 use super::stream::{base_of, survey};
-use holdfast_core::{HasKind as _, StreamPosition, UnixMillis, exact_time};
+use holdfast_core::{Code, HasKind as _, StreamPosition, UnixMillis, exact_time};
 use holdfast_dump::{
     DumpError,
     changes::{
@@ -156,10 +156,13 @@ fn refusal(reason: &str, nearest: [Option<UnixMillis>; 2], has_unverified: bool)
         [Some(_), _] => "use --accept-loss to restore the last one before the target",
         [None, _] => "to restore a dump alone, specify SOURCE@SNAPSHOT without a target",
     };
-    DumpError::not_found(format!(
+    let error = DumpError::not_found(format!(
         "the target is not recoverable: {reason}{times}; {advice}"
-    ))
-    .into()
+    ));
+    if has_unverified || nearest[0].is_some() {
+        return error.with_code(Code::NeedsAcceptLoss).into();
+    }
+    error.into()
 }
 
 fn micros(time: UnixMillis) -> i64 {

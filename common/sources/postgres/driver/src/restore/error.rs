@@ -6,7 +6,7 @@ pub mod program_dirs;
 pub mod space_shortfall;
 
 use failure_log::redacted_fatal_message;
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::{Code, ErrorKind, HasKind};
 use holdfast_job::wal::Lsn;
 use holdfast_postgres::{PgError, SystemId, TimelineId, WalBreak};
 use holdfast_restore::RestoreError;
@@ -517,6 +517,21 @@ impl From<PostgresError> for RestoreError {
 impl HasKind for PostgresError {
     fn hint(&self) -> Option<String> {
         self.remedy().map(str::to_owned)
+    }
+
+    fn code(&self) -> Option<Code> {
+        match self {
+            Self::NotEmpty { .. } => Some(Code::NeedsInPlace),
+            Self::LinkInUse { .. } | Self::TablespaceNotEmpty { .. } | Self::Nested { .. } => {
+                Some(Code::NeedsTablespace)
+            }
+            Self::BrokenWal(_)
+            | Self::DamagedTail(_)
+            | Self::WouldLose { .. }
+            | Self::Diverged(_)
+            | Self::OtherTimeline { .. } => Some(Code::NeedsAcceptLoss),
+            _ => None,
+        }
     }
 
     fn kind(&self) -> ErrorKind {

@@ -2,7 +2,9 @@
 //!
 //! A *base* is a snapshot with a position in the stored replication stream, from which replay can start.
 
-use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of, exact_time};
+use holdfast_core::{
+    Code, ErrorKind, Fault, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of, exact_time,
+};
 use holdfast_redis::{
     Product, RedisError,
     history::History,
@@ -122,7 +124,7 @@ impl Increment {
         }
         let message =
             format!("cannot replay commands: {reason}; use --accept-loss to restore only the snapshot");
-        Err(RedisError::not_found(message).into())
+        Err(needs_accept_loss(message))
     }
 
     /// The history at the end of the stream; `None` if it is unknown.
@@ -295,7 +297,7 @@ impl Increment {
         let message = format!(
             "{reason}; the nearest recoverable {nearest}; use --accept-loss to restore what had arrived by the target"
         );
-        Err(RedisError::not_found(message).into())
+        Err(needs_accept_loss(message))
     }
 
     /// Adds the result of [`Self::write`] to a report.
@@ -319,4 +321,9 @@ impl Increment {
             (RECOVERED_UNTIL, replayed.complete_until),
         ]);
     }
+}
+
+fn needs_accept_loss(message: String) -> RestoreError {
+    let fault = Fault::from(RedisError::not_found(message));
+    fault.with_code(Code::NeedsAcceptLoss).into()
 }
