@@ -1,6 +1,8 @@
 //! Lists the likely accidents of a source, and locates them for a restore. The data is encrypted, so this runs where
 //! the keys are.
 
+mod undo_jobs;
+
 use crate::{
     cluster::Cluster, data::Opener, format::short_time, journal, latest, rows::SnapshotRow,
     streams::open_journal,
@@ -60,7 +62,9 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     if matches!(events, Some(Events::Files)) {
         let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
         name_deleted(cluster, source, &mut findings).await?;
-        return scan_files(&snapshots, findings).await.map_err(Fault::from);
+        let mut findings = scan_files(&snapshots, findings).await?;
+        undo_jobs::add_undos(cluster, source, &mut findings).await?;
+        return Ok(findings);
     }
 
     let generation = Generation::of_snapshot(newest.root().clear.sequence);

@@ -1,4 +1,5 @@
-//! The markers with which an undo records in the WAL what it has reverted.
+//! The markers with which an undo records what it has reverted, in the WAL or in a replication stream. Those of files are
+//! derived from their jobs.
 //!
 //! | Marker | Meaning |
 //! | --- | --- |
@@ -114,6 +115,15 @@ impl Undos {
     /// The marker which states that some changes of an event remain.
     pub fn marker_of_part(id: &str) -> String {
         format!("{id} part")
+    }
+
+    /// The marker for an undo of keys or files. One that restores nothing and leaves conflicts has none, so that a
+    /// repetition does not revoke a complete undo because of later changes.
+    pub fn marker_of_result(id: EventId, restored: u64, is_complete: bool) -> Option<String> {
+        if is_complete {
+            return Some(id.to_string());
+        }
+        (restored > 0).then(|| Self::marker_of_part(&id.to_string()))
     }
 
     /// The FNV-1a hash by which the markers identify a conflicts file.

@@ -1,8 +1,13 @@
-//! Finds `FLUSHALL` and `FLUSHDB` in a replication stream, and the keys that are deleted or restored. Memory use does not
-//! depend on the size of a command.
+//! Finds `FLUSHALL` and `FLUSHDB` in a replication stream, the keys that are deleted or restored, and the markers of
+//! undos. Memory use does not depend on the size of a command.
 
 use crate::{RedisError, Result};
 
+/// The channel on which an undo publishes its markers. A server replicates `PUBLISH`, which changes no data.
+pub const UNDO_CHANNEL: &str = "holdfast:undo";
+
+/// Maximum length of a marker. Longer messages are ignored.
+const MARKER_MAX: usize = 96;
 /// Maximum length of a count or length line, including its terminator.
 const LINE_MAX: usize = 24;
 /// Number of bytes that are kept of an argument. It exceeds every name and number of interest.
@@ -48,7 +53,7 @@ pub struct FlushScan {
     remaining: u64,
     /// The start of the first two arguments, including their terminators.
     arguments: [Vec<u8>; 2],
-    /// The part of the current argument that has been read, if it is the name of a deleted or restored key.
+    /// The part of the current argument that has been read, if it is a marker, or the name of a deleted or restored key.
     key: Vec<u8>,
 }
 
@@ -79,9 +84,29 @@ impl FlushScan {
     /// Like [`Self::feed`], and also passes the deleted and restored keys to `on_key`.
     pub fn feed_with_keys(
         &mut self,
+        input: &[u8],
+        on_flush: impl FnMut(Flush),
+        on_key: impl FnMut(KeyChange),
+    ) -> Result<()> {
+        self.read(input, on_flush, on_key, drop)
+    }
+
+    /// Like [`Self::feed`], and also passes the messages on [`UNDO_CHANNEL`] to `on_marker`.
+    pub fn feed_with_markers(
+        &mut self,
+        input: &[u8],
+        on_flush: impl FnMut(Flush),
+        on_marker: impl FnMut(String),
+    ) -> Result<()> {
+        self.read(input, on_flush, drop, on_marker)
+    }
+
+    fn read(
+        &mut self,
         mut input: &[u8],
         mut on_flush: impl FnMut(Flush),
         mut on_key: impl FnMut(KeyChange),
+        mut on_marker: impl FnMut(String),
     ) -> Result<()> {
         while !input.is_empty() {
             let len = if self.remaining > 0 {
@@ -96,6 +121,7 @@ impl FlushScan {
             self.offset = self.offset.saturating_add(len as u64);
             if self.remaining > 0 {
                 self.read_key(part).into_iter().for_each(&mut on_key);
+                self.read_marker(part).into_iter().for_each(&mut on_marker);
                 self.read_argument(part).into_iter().for_each(&mut on_flush);
             } else {
                 self.read_line(part).ok_or_else(|| {
@@ -126,18 +152,36 @@ impl FlushScan {
         if !(is_restore || is(b"del\r\n") || is(b"unlink\r\n")) {
             return None;
         }
-        self.key.extend(part.iter().take(KEY_MAX + 1 - self.key.len()));
-        if self.remaining > part.len() as u64 {
-            return None;
-        }
-        let mut name = Some(std::mem::take(&mut self.key)).filter(|name| name.len() <= KEY_MAX)?;
-        name.truncate(name.len().saturating_sub(2));
+        let name = self.collect(part)?;
         Some(KeyChange {
             offset: self.command_offset,
             database: self.database,
             name,
             is_restore,
         })
+    }
+
+    fn read_marker(&mut self, part: &[u8]) -> Option<String> {
+        let [name, channel] = &self.arguments;
+        let is_marker = self.index == 2
+            && name.eq_ignore_ascii_case(b"publish\r\n")
+            && channel.strip_suffix(b"\r\n") == Some(UNDO_CHANNEL.as_bytes());
+        if !is_marker {
+            return None;
+        }
+        let marker = self.collect(part).filter(|marker| marker.len() <= MARKER_MAX)?;
+        String::from_utf8(marker).ok()
+    }
+
+    /// Keeps a part of the current argument. Returns the argument once it is complete, unless it is too long.
+    fn collect(&mut self, part: &[u8]) -> Option<Vec<u8>> {
+        self.key.extend(part.iter().take(KEY_MAX + 1 - self.key.len()));
+        if self.remaining > part.len() as u64 {
+            return None;
+        }
+        let mut argument = Some(std::mem::take(&mut self.key)).filter(|kept| kept.len() <= KEY_MAX)?;
+        argument.truncate(argument.len().saturating_sub(2));
+        Some(argument)
     }
 
     fn read_argument(&mut self, part: &[u8]) -> Option<Flush> {
@@ -235,6 +279,29 @@ mod tests {
                 found,
                 expected.map(|(name, flag)| (name.as_bytes().to_vec(), flag))
             );
+        }
+    }
+
+    #[test]
+    fn only_the_markers_of_undos_are_found() {
+        let long = "m".repeat(MARKER_MAX + 1);
+        let commands: [&[&str]; 5] = [
+            &["PUBLISH", "holdfast:undone", "other channel"],
+            &["PUBLISH", UNDO_CHANNEL, &long],
+            &["SET", UNDO_CHANNEL, "value"],
+            &["publish", UNDO_CHANNEL, "redis-1-2 part"],
+            &["DEL", "a", "b"],
+        ];
+        let pack = |words: &[&str]| redis::cmd(words[0]).arg(&words[1..]).get_packed_command();
+        let stream = commands.map(pack).concat();
+        for step in [1, 7, usize::MAX] {
+            let mut scan = FlushScan::new(0, 0);
+            let mut found = Vec::new();
+            for part in stream.chunks(step) {
+                scan.feed_with_markers(part, drop, |marker| found.push(marker))
+                    .unwrap();
+            }
+            assert_eq!(found, ["redis-1-2 part"]);
         }
     }
 

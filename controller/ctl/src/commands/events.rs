@@ -466,7 +466,7 @@ fn dropped_database(damage: &Damage) -> Option<String> {
 }
 
 /// The newest accident that is not undone. If that repeats a recent flush, the data was already lost, so it is the first
-/// of those flushes.
+/// of those flushes that is not undone either.
 fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     // The rest of a partial undo may have been left deliberately.
     let open = rows.iter().filter(|row| row.is_open_accident());
@@ -499,6 +499,7 @@ fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     let is_same_flush = |row: &&EventRow| {
         // A restored server starts a new stream.
         row.id.is_flush()
+            && row.undone_at.is_none()
             && stream_of(row) == stream_of(last)
             && row.first.name == last.first.name
             && last.millis.saturating_sub(row.millis) <= REPEATED_FLUSH_MS

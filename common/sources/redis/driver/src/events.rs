@@ -1,4 +1,4 @@
-//! Finds flushes and rollbacks in the stored replication stream of a Redis source.
+//! Finds flushes, rollbacks and their undos in the stored replication stream of a Redis source.
 
 use holdfast_core::{StreamPosition, StreamRange, UnixMillis};
 use holdfast_job::event::EventId;
@@ -223,7 +223,11 @@ fn scan_span(
                 findings.add(event(at, record.time, flush, unflushed.map(|base| base.keys)));
                 last_flush = Some(at);
             };
-            if let Err(error) = scan.feed(record.bytes, on_flush) {
+            let mut undos = Vec::new();
+            let fed =
+                scan.feed_with_markers(record.bytes, on_flush, |marker| undos.push((marker, record.time)));
+            findings.listing.add_undos(undos);
+            if let Err(error) = fed {
                 return Ok((position, time, Some(error.to_string())));
             }
             position.offset = record.offset + record.bytes.len() as u64;

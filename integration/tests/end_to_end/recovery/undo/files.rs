@@ -25,6 +25,13 @@ pub(super) fn events(cluster: &Cluster, source: &str) -> Vec<String> {
         .collect()
 }
 
+/// Whether an event is listed as partly undone, and as undone.
+pub(super) fn marks(cluster: &Cluster, source: &str, id: &str) -> [bool; 2] {
+    let rows = cluster.ctl(["events", source, "-o", "json"]).ok().rows();
+    let row = rows.iter().find(|row| row["id"] == id).unwrap();
+    ["partly_undone_at", "undone_at"].map(|key| row[key].is_string())
+}
+
 /// The numbers of restored, already undone and recreated entries in the only item of a result.
 pub(super) fn counts(result: &Value) -> [u64; 3] {
     assert_eq!(result["items"].as_array().unwrap().len(), 1, "{result}");
@@ -77,6 +84,7 @@ fn only_the_deleted_files_are_restored_and_none_is_replaced() {
     );
     assert!(read(&root, "uploads/1").is_some() && read(&root, "lost.db").is_some());
     assert_reports(cluster.ctl(["audit"]), 0, "undo.run");
+    the_event_is_undone_with_its_last_conflict(&cluster, &root, &id);
 
     undo_respects_restore_targets(&cluster, &outside);
 }
@@ -126,6 +134,7 @@ fn deleted_files_are_restored(cluster: &Cluster, root: &Path, id: &str, unusual:
         [count, 0, 2]
     );
     assert_eq!(entries(&root.join("uploads")).len(), 1);
+    assert_eq!(marks(cluster, SOURCE, id), [false, false]);
     let conflicts = cluster.dir().join("conflicts");
     let undone = undo(
         cluster,
@@ -175,6 +184,16 @@ fn advice_recovers_the_old_versions(cluster: &Cluster, root: &Path, undone: &Val
         fs::read(restored_root(&old, root).join("index")).unwrap(),
         b"index"
     );
+}
+
+fn the_event_is_undone_with_its_last_conflict(cluster: &Cluster, root: &Path, id: &str) {
+    assert_eq!(marks(cluster, SOURCE, id), [true, false]);
+    remove(root, "uploads/2");
+    let _ = undo(cluster, id, "--yes").ok();
+    // A later change of a restored file is a conflict for a repetition, but does not reopen the event.
+    write(root, "uploads/2", b"edited");
+    let _ = undo(cluster, id, "--yes").ok();
+    assert_eq!(marks(cluster, SOURCE, id), [false, true]);
 }
 
 fn undo_respects_restore_targets(cluster: &Cluster, outside: &Path) {

@@ -2,7 +2,7 @@
 
 use super::{
     code,
-    files::{counts, events, run_advice},
+    files::{counts, events, marks, run_advice},
 };
 use crate::sources::redis::{SOURCE, assert_reports, ctl};
 use holdfast_core::ErrorKind;
@@ -121,6 +121,7 @@ fn undo_skips_recreated_keys(
 fn repeated_undo_changes_nothing(cluster: &Cluster, server: &Server, first: &str, restored: u64) -> Value {
     server.run("LTRIM {a}list 1 0");
     let _ = stored_events(cluster, server, 4);
+    assert_eq!(marks(cluster, SOURCE, first), [true, false]);
     let consumed = server.digest();
     let repeated = undo(cluster, server, first, "--yes --skip-conflicts -o json")
         .ok()
@@ -157,7 +158,10 @@ fn advice_recovers_the_old_values(
 fn agent_refuses_a_restarted_counter(cluster: &Cluster, server: &Server, complete: &str) {
     super::allow_undo(cluster, SOURCE, &[]);
     server.run("SET counter 500; FLUSHALL; INCR counter");
-    let on_agent = format!("undo {SOURCE} {} --yes", stored_events(cluster, server, 8)[6]);
+    let ids = stored_events(cluster, server, 8);
+    assert_eq!(marks(cluster, SOURCE, &ids[4]), [false, true]);
+    assert_eq!(marks(cluster, SOURCE, &ids[6]), [false, false]);
+    let on_agent = format!("undo {SOURCE} {} --yes", ids[6]);
     assert_reports(
         ctl(cluster, &on_agent),
         code(ErrorKind::Conflict),

@@ -4,6 +4,8 @@
 //! The replication stream after the flush shows which keys were restored or deleted since. They are not copied, so that
 //! repeating an undo does not bring back a queue that has been processed.
 //!
+//! An undo publishes a marker in that stream, by which `events` recognises it.
+//!
 //! A rollback is undone like a flush of all databases at the end of its stream.
 
 use super::{
@@ -14,16 +16,20 @@ use super::{
 };
 use crate::events::rollback_at;
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis, count_of, exact_time};
-use holdfast_job::undo::{EXAMPLES_MAX, Item, Outcome};
+use holdfast_job::{
+    event::EventId,
+    undo::{EXAMPLES_MAX, Item, Outcome},
+};
 use holdfast_redis::{
     Client, Connection, InstanceConfig, RedisError, cmd,
-    flushes::{Flush, FlushScan, KeyChange},
+    flushes::{Flush, FlushScan, KeyChange, UNDO_CHANNEL},
     history::History,
     scan::{DumpedKey, KeyScan},
 };
 use holdfast_restore::{
     BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, StreamReader,
     error::check_cancelled,
+    events::Undos,
     restorer::{Report, RestoreJob},
     shown,
 };
@@ -79,7 +85,7 @@ pub struct Recreated {
 impl Recreated {
     /// Its line in the conflicts file.
     pub fn to_json(&self) -> serde_json::Value {
-        let event = holdfast_job::event::EventId::Redis(self.flush);
+        let event = EventId::Redis(self.flush);
         serde_json::json!({"database": self.database, "key": shown(&self.name), "event": event})
     }
 }
@@ -218,7 +224,9 @@ impl Undo<'_> {
                 return Err(RedisError::new(error.kind(), message).into());
             }
         }
+        let marked = if self.commit { self.mark(&flushes) } else { Ok(()) };
         let notes = [
+            marked.err().map(|error| format!("`events` will not show this undo: {error}")),
             (self.counters > 0).then(|| {
                 let keys = count_of(self.counters, "recreated key");
                 format!("found {keys} with a number below the old one; if it generates IDs, raise it before you use \
@@ -236,6 +244,19 @@ impl Undo<'_> {
         outcome.items = self.items.into_values().collect();
         outcome.is_committed = self.commit;
         Ok(self.undone)
+    }
+
+    /// Records the undo of these flushes in the replication stream.
+    fn mark(&self, flushes: &[StreamPosition]) -> Result<()> {
+        let restored: u64 = self.items.values().map(|item| item.restored).sum();
+        let is_complete = self.undone.recreated.is_empty();
+        let mut target = self.connect()?;
+        for flush in flushes {
+            if let Some(marker) = Undos::marker_of_result(EventId::Redis(*flush), restored, is_complete) {
+                target.connections[0].query::<()>(cmd("PUBLISH").arg(UNDO_CHANNEL).arg(marker))?;
+            }
+        }
+        Ok(())
     }
 
     /// Connects to the primary, and verifies that it continues the source's replication history.
