@@ -11,12 +11,10 @@ mod view;
 
 use crate::{
     cli::{ConsoleArgs, SharedArgs},
-    cluster::{Cluster, Control},
+    cluster::Cluster,
 };
 use holdfast_core::{Result, fault::io, message};
-use holdfast_proto::v1;
 use http::{
-    access::Rights,
     page::{Console, Mode},
     server::{self, Listener},
     session::Session,
@@ -52,22 +50,10 @@ async fn start_personal(cluster: Cluster, listen: SocketAddr) -> Result<(Listene
     let address = listener.local_addr().map_err(io("read the listening address"))?;
     let session = Session::new(address)?;
     let link = session.link();
-    let rights = rights_of(&cluster).await;
-    let console = Console::new(cluster, Mode::Personal(session, rights))?;
+    let console = Console::new(cluster, Mode::Personal(session))?;
     message!("Open this link in a browser. It signs in once. Press Ctrl-C to stop the console.");
     crate::output::print(&format!("{link}\n"))?;
     Ok((Listener::Tcp(listener), console))
-}
-
-/// The console must also start while no controller answers. It then offers everything.
-async fn rights_of(cluster: &Cluster) -> Rights {
-    let request = v1::ListRequest::default();
-    if cluster.context.is_user()
-        && let Ok(answer) = cluster.call(Control::list_members, &request).await
-    {
-        return Rights::of_role(&answer.caller_role);
-    }
-    Rights::of_role("admin")
 }
 
 async fn start_shared(cluster: Cluster, args: SharedArgs) -> Result<(Listener, Console)> {

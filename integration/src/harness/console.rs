@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     io::{Read as _, Write as _},
     net::TcpStream,
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -46,15 +46,7 @@ impl Console {
 
     /// Creates a user with these options of `user create`, and starts a console as that user.
     pub fn start_for_new_user(cluster: &Cluster, name: &str, options: &[&str]) -> Self {
-        let dir = cluster.dir().join(format!("user-{name}"));
-        let _ = cluster
-            .ctl(
-                ["user", "create", name, "--out", dir.to_str().unwrap()]
-                    .iter()
-                    .chain(options),
-            )
-            .ok();
-        Self::start_as(cluster, &dir)
+        Self::start_as(cluster, &create_user(cluster, name, options))
     }
 
     /// Starts a console with the context in `config_dir` and signs in.
@@ -309,6 +301,25 @@ impl Response {
             .map(|rest| unescape(rest.split('"').next().unwrap()))
             .collect()
     }
+}
+
+/// Gives the user of [`Console::start_for_new_user`] another role, and replaces the credentials in its directory.
+pub fn change_role(cluster: &Cluster, name: &str, role: &str) {
+    let _ = cluster.ctl(["user", "revoke", name]).ok();
+    std::fs::remove_dir_all(user_dir(cluster, name)).unwrap();
+    create_user(cluster, name, &["--role", role]);
+}
+
+/// Returns the directory of the new user's credentials.
+fn create_user(cluster: &Cluster, name: &str, options: &[&str]) -> PathBuf {
+    let dir = user_dir(cluster, name);
+    let command = ["user", "create", name, "--out", dir.to_str().unwrap()];
+    let _ = cluster.ctl(command.iter().chain(options)).ok();
+    dir
+}
+
+fn user_dir(cluster: &Cluster, name: &str) -> PathBuf {
+    cluster.dir().join(format!("user-{name}"))
 }
 
 /// Percent-encodes a value for a query or a form.

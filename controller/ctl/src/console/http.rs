@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod failure;
 pub(super) mod guard;
+mod login;
 pub(super) mod page;
 pub(super) mod server;
 pub(super) mod session;

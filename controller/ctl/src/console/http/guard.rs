@@ -75,7 +75,7 @@ async fn admit(
 ) -> Result<Response, Failure> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     match &console.mode {
-        Mode::Personal(..) => check_origin(request.headers(), is_read)?,
+        Mode::Personal(_) => check_origin(request.headers(), is_read)?,
         Mode::Shared(shared) => shared.check_origin(request.headers(), is_read)?,
     }
 
@@ -97,10 +97,10 @@ async fn admit(
     }
 
     let visitor = match &console.mode {
-        Mode::Personal(session, _) if request.method() == Method::GET && request.uri().path() == "/login" => {
+        Mode::Personal(session) if request.method() == Method::GET && request.uri().path() == "/login" => {
             return sign_in(session, request.uri().query());
         }
-        Mode::Personal(session, _) => enter_session(session, &mut request)?,
+        Mode::Personal(session) => enter_session(session, &mut request)?,
         Mode::Shared(shared) => shared.identify(request.headers())?,
     };
     let decision = visitor.person.as_ref().map_or(Decision::Allowed, |person| {
@@ -114,7 +114,16 @@ async fn admit(
         .map(|target| target.as_str().to_owned());
     let reloads = cookies(request.headers(), RELOAD_COOKIE).all(|value| value != "off");
     let has_chosen_zone = chosen_zone(request.headers()).is_some();
-    let page = Page::new(console.clone(), visitor, theme, reloads, has_chosen_zone, here);
+    let login = console.login().await;
+    let page = Page::new(
+        console.clone(),
+        login,
+        visitor,
+        theme,
+        reloads,
+        has_chosen_zone,
+        here,
+    );
     request.extensions_mut().insert(page.clone());
 
     let routed = async {

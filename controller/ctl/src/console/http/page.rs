@@ -3,6 +3,7 @@
 use super::{
     access::{Person, Rights},
     failure::{Failure, Reply},
+    login::Login,
     session::Session,
     shared::Shared,
 };
@@ -17,6 +18,7 @@ use axum::{
 };
 use holdfast_core::{Fault, Result, fault::internal};
 use minijinja::{Value, context};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The cookie that is `off` if the browser's user has turned automatic reloads off. A reload resets the keyboard focus
@@ -25,24 +27,37 @@ pub(in crate::console) const RELOAD_COOKIE: &str = "holdfast_reload";
 
 /// The state that all requests share while the console runs.
 pub(in crate::console) struct Console {
-    pub(in crate::console) cluster: Cluster,
+    login: Mutex<Arc<Login>>,
     pub(in crate::console) mode: Mode,
     pub(in crate::console) templates: Templates,
 }
 
 /// How the console authenticates requests.
 pub(in crate::console) enum Mode {
-    Personal(Session, Rights),
+    Personal(Session),
     Shared(Box<Shared>),
 }
 
 impl Console {
     pub(in crate::console) fn new(cluster: Cluster, mode: Mode) -> Result<Self> {
         Ok(Self {
-            cluster,
+            login: Mutex::new(Arc::new(Login::new(cluster))),
             mode,
             templates: Templates::load()?,
         })
+    }
+
+    /// The login for an admitted request. That of the shared console was checked at its start, and never changes.
+    pub(super) async fn login(&self) -> Arc<Login> {
+        let mut login = Arc::clone(&self.login.lock());
+        if matches!(self.mode, Mode::Personal(_)) {
+            if let Some(renewed) = login.renewed().await {
+                login = Arc::new(renewed);
+                *self.login.lock() = Arc::clone(&login);
+            }
+            login.learn_role().await;
+        }
+        login
     }
 
     /// The error page for a request that was not admitted. It reveals neither the base path nor the cluster.
@@ -95,6 +110,7 @@ pub(in crate::console) struct Visitor {
 #[derive(Clone)]
 pub(in crate::console) struct Page {
     pub(in crate::console) console: Arc<Console>,
+    login: Arc<Login>,
     pub(in crate::console) visitor: Visitor,
     theme: Theme,
     /// Whether pages may reload automatically.
@@ -106,8 +122,9 @@ pub(in crate::console) struct Page {
 }
 
 impl Page {
-    pub(in crate::console) fn new(
+    pub(super) fn new(
         console: Arc<Console>,
+        login: Arc<Login>,
         visitor: Visitor,
         theme: Theme,
         reloads: bool,
@@ -116,6 +133,7 @@ impl Page {
     ) -> Self {
         Self {
             console,
+            login,
             visitor,
             theme,
             reloads,
@@ -125,7 +143,7 @@ impl Page {
     }
 
     pub(in crate::console) fn cluster(&self) -> &Cluster {
-        &self.console.cluster
+        &self.login.cluster
     }
 
     pub(in crate::console) fn is_shared(&self) -> bool {
@@ -174,10 +192,7 @@ impl Page {
                 cluster.context.tls.identity().name.to_string(),
             ),
         };
-        let rights = match (&self.console.mode, person) {
-            (Mode::Personal(_, rights), _) => *rights,
-            (Mode::Shared(_), person) => person.map_or_else(|| Rights::of_role("viewer"), Rights::of_person),
-        };
+        let rights = person.map_or_else(|| self.login.rights(), Rights::of_person);
         let values = context! {
             base => self.visitor.base.clone(),
             csrf => self.visitor.csrf.clone(),

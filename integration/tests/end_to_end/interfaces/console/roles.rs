@@ -1,6 +1,10 @@
 //! The console acts with its user's rights: it shows what they may see, and explains what they may not do.
 
-use holdfast_integration::harness::{Cluster, console::Console, exit_code::APPROVAL_NEEDED};
+use holdfast_integration::harness::{
+    Cluster,
+    console::{Console, change_role},
+    exit_code::APPROVAL_NEEDED,
+};
 use std::fs;
 
 #[test]
@@ -46,6 +50,8 @@ fn pages_follow_the_role_and_a_second_person_approves() {
         .expect(403)
         .shows(&["Not permitted"]);
 
+    a_changed_role_takes_effect(&cluster);
+
     // `first` belongs to the administrator who requests the deletion, and `second` to another administrator. Exit code
     // 14 means that a second person must approve.
     let first = Console::start(&cluster);
@@ -88,4 +94,18 @@ fn pages_follow_the_role_and_a_second_person_approves() {
         "{}",
         response.text()
     );
+}
+
+fn a_changed_role_takes_effect(cluster: &Cluster) {
+    let console = Console::start_for_new_user(cluster, "otto", &["--role", "viewer"]);
+    let is_offered = || {
+        let page = console.get("/source?source=web1/data").expect(200);
+        page.text().contains("Back up now")
+    };
+    assert!(!is_offered());
+    change_role(cluster, "otto", "operator");
+    assert!(is_offered());
+    change_role(cluster, "otto", "auditor");
+    assert!(!is_offered());
+    let _ = console.get("/audit").expect(200);
 }
