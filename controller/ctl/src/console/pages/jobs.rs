@@ -164,6 +164,7 @@ fn is_problem(finding: &Finding) -> bool {
             | Code::Production
             | Code::RecoveryPoint
             | Code::RestoredItem
+            | Code::Saved
             | Code::UndoRestored
     );
     !(is_result || finding.is_note() || is_json(finding))
@@ -262,7 +263,13 @@ mod tests {
 
     #[test]
     fn the_result_of_a_job_is_not_a_problem() {
-        for code in [Code::Result, Code::Plan, Code::Note, Code::UndoReport] {
+        for code in [
+            Code::Result,
+            Code::Plan,
+            Code::Note,
+            Code::Saved,
+            Code::UndoReport,
+        ] {
             assert!(!is_problem(&finding(code, "")), "{code:?}");
         }
         for code in [Code::Problem, Code::Warning, Code::Anomaly, Code::MetadataRefused] {

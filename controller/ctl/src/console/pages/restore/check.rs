@@ -116,7 +116,7 @@ async fn wait(cluster: &Cluster, job: JobId) -> Result<JobRow> {
 /// For PostgreSQL, only the permission for the target applies to the real restore.
 fn verdict(row: JobRow, is_postgres: bool) -> Value {
     let reason = row.error.clone().unwrap_or_default();
-    let config_option = restore::original::config_option(&row.findings).unwrap_or_default();
+    let config_option = restore::original::config_option(&row.findings);
     let description = describe_job(row);
     match description.outcome.map_err(|fault| fault.kind) {
         Ok(()) if is_postgres => context! { state => "passed" },
@@ -126,7 +126,8 @@ fn verdict(row: JobRow, is_postgres: bool) -> Value {
             messages => Serde(description.messages),
         },
         Err(ErrorKind::Denied) => {
-            context! { state => "failed", is_denied => true, reason, config_option }
+            let is_outside_targets = config_option.is_some();
+            context! { state => "failed", is_denied => true, is_outside_targets, reason, config_option }
         }
         Err(ErrorKind::Unsupported | ErrorKind::Interrupted) => unknown(&reason),
         Err(_) if is_postgres => unknown(&reason),
