@@ -130,6 +130,26 @@ impl Browser {
         self.wait_for(&format!("//main[contains(normalize-space(), '{text}')]"));
     }
 
+    /// Reloads the page until an element matches. `prepare` runs before each reload.
+    pub fn reload_until(&self, xpath: &str, mut prepare: impl FnMut()) {
+        wait::until(xpath, || {
+            if self.has(xpath) {
+                return Some(());
+            }
+            prepare();
+            // The page may be reloading itself.
+            let _ = self.call("POST", "/refresh", json!({}));
+            None
+        });
+    }
+
+    /// Asserts that no element matches. First wait for an element of the same page.
+    #[track_caller]
+    pub fn assert_absent(&self, xpath: &str) {
+        let page = || self.evaluate("document.body.innerText");
+        assert!(!self.has(xpath), "{xpath}: {}", page());
+    }
+
     /// The value of a JavaScript expression. WebDriver is exempt from the page's content security policy.
     pub fn evaluate(&self, expression: &str) -> Value {
         let script = json!({ "script": format!("return {expression}"), "args": [] });
@@ -188,6 +208,12 @@ impl Browser {
     /// Changes the width of the window.
     pub fn set_width(&self, width: u64) {
         self.resize(width, HEIGHT);
+    }
+
+    fn has(&self, xpath: &str) -> bool {
+        let query = json!({ "using": "xpath", "value": xpath });
+        let found = wait::until(xpath, || self.call("POST", "/elements", query.clone()).ok());
+        found != json!([])
     }
 
     /// The page's defects of layout, and the serious and critical findings of axe-core.

@@ -3,7 +3,10 @@
 
 mod daily;
 mod first_day;
+mod hosts;
 mod monitor;
 mod plans;
 mod restore;
+mod roles;
 mod single_sign_on;
+mod undo;

@@ -1,8 +1,11 @@
-//! An administrator puts a deleted file back, manages a notification channel, and uses the menu of a narrow window.
+//! An administrator puts deleted files back, manages a notification channel, loses a host, asks for weaker retention,
+//! and uses the menu of a narrow window.
 
 use super::{
+    hosts,
     monitor::{ENTER, TAB},
     restore::{open_source, preview_and_restore},
+    roles, undo,
 };
 use holdfast_integration::{
     harness::{
@@ -12,7 +15,7 @@ use holdfast_integration::{
     },
     wait,
 };
-use std::{fs, path::Path};
+use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, path::Path};
 
 #[test]
 #[ignore = "needs chromium and chromedriver; integration/run.sh --long runs it"]
@@ -20,26 +23,36 @@ fn an_administrator_puts_a_file_back_and_adds_a_channel() {
     let mut cluster = Cluster::start();
     // The agent allows restores below this directory.
     let root = cluster.dir().join("agent-restores/uploads");
-    let file = root.join("logo.png");
+    let photos = root.with_file_name("photos");
+    // This name is not UTF-8.
+    let file = root.join(OsStr::from_bytes(b"logo-caf\xe9.png"));
+    let sibling = root.join("banner.png");
     fs::create_dir_all(&root).unwrap();
+    fs::create_dir_all(&photos).unwrap();
     fs::write(&file, "image").unwrap();
-    cluster.add_agent("web1", &[&root]);
+    fs::write(&sibling, "banner").unwrap();
+    cluster.add_agent("web1", &[&root, &photos]);
     cluster.apply_source("web1/uploads", &root);
     let _ = cluster.backup("web1/uploads").ok();
     fs::remove_file(&file).unwrap();
+    fs::remove_file(&sibling).unwrap();
     let (console, browser) = (Console::start(&cluster), Browser::start());
     the_narrow_layout_works_by_keyboard(&browser, &console);
 
     browser.press("Restores");
     browser.press("Find a file to put back");
-    browser.fill("name", "logo");
+    browser.fill("name", " logo ");
     browser.press("Search");
     browser.press("Restore");
     browser.wait_for_text("Original directory");
     preview_and_restore(&browser, "put-back");
     assert_eq!(fs::read_to_string(&file).unwrap(), "image");
+    assert!(!sibling.exists());
+    // Later backups would otherwise report the loss of half of the files.
+    fs::write(&sibling, "banner").unwrap();
+    a_dry_run_is_labelled_and_a_restore_is_no_problem(&browser);
     browser.press("Restores");
-    browser.wait_for_text("Started in this console");
+    browser.wait_for("//section[.//h2='Started in this console']//td[@data-label='State'][.='Succeeded']");
     browser.capture("restores");
     browser.press("Restore all of it");
     browser.click("//option[.='Agent web1']");
@@ -53,6 +66,18 @@ fn an_administrator_puts_a_file_back_and_adds_a_channel() {
     a_long_name_fits_the_tables(&cluster, &browser, &root);
     a_double_click_submits_once(&browser);
     a_reload_keeps_the_filter_and_open_lists(&browser);
+    undo::deleted_files_are_undone(&cluster, &browser, &photos);
+    hosts::a_host_is_lost(&mut cluster, &browser);
+    roles::retention_needs_a_second_administrator(&cluster, &browser, &console, &root);
+}
+
+fn a_dry_run_is_labelled_and_a_restore_is_no_problem(browser: &Browser) {
+    browser.press("Jobs");
+    browser.wait_for("//tr[td[1]='Dry run'][not(contains(td[@data-label='Size'], 'B'))]");
+    browser.wait_for("//tbody[count(tr[td[1]='Restore']) = 1]");
+    browser.press("Problems");
+    browser.wait_for("//a[@aria-current][.='Problems']");
+    browser.assert_absent("//tr[td[1]='Restore' or td[1]='Dry run']");
 }
 
 fn the_zone_of_the_browser_applies(browser: &Browser) {

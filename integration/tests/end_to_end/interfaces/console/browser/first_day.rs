@@ -1,4 +1,5 @@
-//! An administrator adds a host, configures a source, a policy and a store, and restores Redis to a chosen time.
+//! An administrator adds a host, configures a source, a policy and a store, restores Redis to a chosen time, and undoes
+//! its flush.
 
 use super::{
     super::{
@@ -7,6 +8,7 @@ use super::{
         settings::join,
     },
     restore::{open_source, preview_and_restore},
+    undo,
 };
 use holdfast_integration::harness::{Cluster, Options, browser::Browser, console::Console, redis::Server};
 
@@ -80,7 +82,28 @@ fn an_administrator_adds_a_host_and_restores_redis() {
     preview_and_restore(&browser, "redis");
     assert_eq!(Server::start(&target, "").query::<String>("GET cart"), "full");
 
+    a_refused_restore_of_keys_points_to_undo(&browser, &time);
+    undo::a_flush_is_undone(&browser, SOURCE, &server);
+    assert_eq!(server.query::<String>("GET cart"), "full");
+
     configure_copies_and_retention(&cluster, &browser);
+}
+
+fn a_refused_restore_of_keys_points_to_undo(browser: &Browser, time: &str) {
+    open_source(browser, SOURCE);
+    browser.press("Restore");
+    browser.press("Into a running server");
+    // Errors name these options, so the form must name them too.
+    for (field, option) in [("into", "--into"), ("replace", "--replace")] {
+        browser.wait_for(&format!("//label[input/@name='{field}']//code[.='{option}']"));
+    }
+    browser.click("//input[@name='until'][@value='time']");
+    browser.fill("at", time);
+    browser.fill("keys", "*");
+    browser.click("//option[.='Agent cache1']");
+    browser.fill("into", "sessions");
+    browser.press("Preview restore");
+    browser.wait_for_text("to revert a flush, use Undo");
 }
 
 fn configure_copies_and_retention(cluster: &Cluster, browser: &Browser) {

@@ -9,7 +9,11 @@ use holdfast_integration::{
     wait,
 };
 use serde_json::Value;
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
@@ -67,6 +71,8 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     browser.wait_for_text("Test restore of web1/uploads");
     browser.capture("job-test-restore");
 
+    an_undelivered_alert_marks_its_channel(&mut fleet, &browser);
+
     fleet.add_file(MANUAL, "large", 24 << 20);
     cluster.apply_limits(MANUAL, &root(&cluster, MANUAL), "{bandwidth: 64KiB/s}");
     browser.press("Overview");
@@ -91,6 +97,8 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
         browser.wait_for(&format!("//h1[.='{label}']"));
         browser.capture(name);
     }
+    browser.press("Cluster");
+    browser.wait_for_text("Losing one controller can stop backups");
     let second = Console::start_for_new_user(&cluster, "robin", &["--role", "admin"]);
     browser.open(&second.link());
     a_second_person_approves(&cluster, &browser);
@@ -114,6 +122,33 @@ fn the_keyboard_and_the_theme_switch_work(browser: &Browser) {
         browser.evaluate("getComputedStyle(document.querySelector('.card')).backgroundColor")
     });
     assert_ne!(backgrounds[0], backgrounds[1]);
+}
+
+/// The webhook accepts only the test message. The alert is about the source that is at risk.
+fn an_undelivered_alert_marks_its_channel(fleet: &mut Fleet<'_>, browser: &Browser) {
+    /// A problem is alerted once it has persisted this long.
+    const SETTLE: u64 = 10 * 60;
+    let was_tested = AtomicBool::new(false);
+    let port = http_mock::serve(move |_| {
+        let status = if was_tested.swap(true, Ordering::Relaxed) {
+            500
+        } else {
+            200
+        };
+        http_mock::response(status, "ok")
+    });
+    browser.press("Notifications");
+    browser.press("Add a channel");
+    browser.press("Slack");
+    browser.fill("url", &format!("http://127.0.0.1:{port}/hook"));
+    browser.fill("name", "ops");
+    browser.press("Test and save");
+    browser.wait_for_text("Channel ops was saved");
+    browser.press("Notifications");
+    browser.wait_for("//main[not(contains(., 'was saved'))]//td[.='ops']");
+    browser.reload_until("//td[@data-label='State'][starts-with(., 'Failing')]", || {
+        fleet.advance(SETTLE)
+    });
 }
 
 fn a_second_person_approves(cluster: &Cluster, browser: &Browser) {

@@ -1,5 +1,7 @@
-//! An operator restores an older version of a file, a directory, and a database as of a chosen time.
+//! An operator restores an older version of a file, a directory, and a database as of a chosen time, and undoes an
+//! accident.
 
+use super::undo;
 use holdfast_integration::{
     harness::{Archiving, Cluster, Server, archiving::SOURCE, browser::Browser, console::Console},
     tree, wait,
@@ -16,6 +18,7 @@ fn an_operator_restores_a_file_a_directory_and_a_database() {
     let (console, browser) = (Console::start(&database.cluster), Browser::start());
     browser.open(&console.link());
     restore_files(&mut database.cluster, &browser);
+    undo::two_tables_are_undone_one_at_a_time(&database, &browser);
     recover_database(&database, &browser);
 }
 
@@ -92,7 +95,7 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
     browser.press("To a directory");
     browser.wait_for_text("Target directory");
     let target = cluster.dir().join("restored");
-    browser.fill("to", target.to_str().unwrap());
+    browser.fill("to", &format!(" {} ", target.display()));
     preview_and_restore(browser, "restore");
     tree::assert_same(
         "the restored directory",
@@ -116,9 +119,15 @@ fn recover_database(database: &Archiving, browser: &Browser) {
 
     open_source(browser, SOURCE);
     browser.wait_for("//*[@class='archived']");
-    browser.wait_for("//*[@class='recoverable']");
+    // The period starts at the older of the two snapshots.
+    browser.wait_for("//*[@class='recoverable'][@x = (//*[@class='complete'])[1]/@cx]");
     browser.capture("source-postgresql");
     browser.press("Restore");
+    // The server's user cannot enter the home directory of root.
+    if rustix::process::geteuid().is_root() {
+        browser
+            .wait_for("//input[@name='proposed_local'][starts-with(@value, '/var/lib/holdfast-restore/')]");
+    }
     let target = database.path("recovered");
     browser.click("//input[@name='until'][@value='time']");
     browser.fill("at", &time);
