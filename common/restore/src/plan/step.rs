@@ -127,14 +127,14 @@ impl Conflict {
             Self::Link => (
                 format!("{host_path} is a symbolic link where the snapshot has a directory, and restores do not follow links"),
                 format!(
-                    "to restore to the link's target, use --strip-prefix {} --to {} --in-place; or remove the link",
+                    "to restore to the link's target, repeat the command with --strip-prefix {} --to {} --in-place; or remove the link",
                     shell::word(&shown(&path)),
                     shell::word(host_path)
                 ),
             ),
             Self::Dir => (
                 format!("{host_path} is a directory, but is not one in the snapshot"),
-                "move that directory away, or use --delete to remove it".into(),
+                "move that directory away, and run the same command again".into(),
             ),
             Self::NotADir => (
                 format!("{host_path} is not a directory, but the snapshot has entries below it"),

@@ -10,9 +10,6 @@ use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
 use std::path::{Path, PathBuf};
 
-/// Advice in an agent's error that applies only to a local restore.
-const DELETE_ADVICE: &str = ", or use --delete to remove it";
-
 /// The command with which the administrator of a source's host allows restores to its directories.
 pub(crate) fn allow_command(source: &SourceRef) -> String {
     format!(
@@ -31,12 +28,8 @@ pub(crate) fn config_option(findings: &[Finding]) -> Option<String> {
     })
 }
 
-/// Adapts the advice in an agent's error, which was written for a local restore.
-fn adapt_to_agent(mut fault: Fault, findings: &[Finding], source: &SourceRef, args: &RestoreArgs) -> Fault {
-    if let Some(agent) = &args.agent {
-        let with_agent = format!("use --agent {agent} --strip-prefix");
-        fault.message = (fault.message.replace("use --strip-prefix", &with_agent)).replace(DELETE_ADVICE, "");
-    }
+/// Advises a search if an agent has not found a requested path. Other faults are unchanged.
+fn advise_search(fault: Fault, findings: &[Finding], source: &SourceRef) -> Fault {
     // A search by name also finds a file whose path has a symbolic link, which a snapshot records resolved.
     let missing = with_code(findings, Code::NoSuchPath).next();
     let Some(path) = missing.map(|finding| Path::new(&finding.what)) else {
@@ -65,7 +58,7 @@ pub(super) async fn advise(
     let is_original = args.files.strip_prefix.as_deref().unwrap_or(Path::new("/")) == target;
     let config = config_option(findings).filter(|_| is_original);
     let Some((agent, config)) = args.agent.as_ref().zip(config) else {
-        return adapt_to_agent(fault, findings, source, args);
+        return advise_search(fault, findings, source);
     };
     let found = cluster.source(source).await.ok().flatten();
     let Some(files) = found.and_then(|found| found.files) else {

@@ -145,7 +145,7 @@ fn a_protected_directory_is_put_back_and_failures_have_usable_advice() {
     directory(&host, "uploads/moved");
     std::os::unix::fs::symlink("moved", &inner).unwrap();
     let link = put_back(&host, &inner);
-    assert!(link.stderr.contains("use --agent db1 --strip-prefix"), "{link:?}");
+    assert!(link.stderr.contains("command with --strip-prefix"), "{link:?}");
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();
     let dir = put_back(&host, &file);
