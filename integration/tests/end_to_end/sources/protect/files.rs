@@ -140,7 +140,7 @@ fn a_protected_directory_is_put_back_and_failures_have_usable_advice() {
     let _ = put_back(&host, &uploads).ok();
     assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
 
-    // The advice for a symbolic link names the agent, and that for a directory omits --delete.
+    // The advice for a symbolic link keeps the agent in the command, and that for a directory omits --delete.
     fs::remove_dir_all(&inner).unwrap();
     directory(&host, "uploads/moved");
     std::os::unix::fs::symlink("moved", &inner).unwrap();
