@@ -235,6 +235,13 @@ impl World {
     }
 }
 
+impl Drop for World {
+    fn drop(&mut self) {
+        // An SSH server cannot be stopped while the controller has a session with it.
+        self.cluster.kill_controller();
+    }
+}
+
 /// Clients prefer the addresses that a cluster advertises, so a far controller advertises only that of its proxy.
 fn start_cluster(base: &Path, is_far: bool) -> anyhow::Result<Cluster> {
     let port = free_port();
