@@ -7,7 +7,7 @@ use super::{
     manifest::Repository,
     open_target, problems,
     program::Git,
-    transfer::Transfer,
+    transfer::{Ref, Transfer, resolve_ref},
     unfinished::require_empty_target,
     work_copy::{Cleanup, Contents, WorkCopy},
 };
@@ -20,12 +20,6 @@ use holdfast_restore::{
 };
 use rustix::fs::{self, RenameFlags};
 use std::path::Path;
-
-/// A ref and the object that it points to.
-struct Ref {
-    name: String,
-    object: String,
-}
 
 /// Writes `NAME.bundle` in the target, with one ref or all refs.
 pub(super) fn bundle(
@@ -128,16 +122,16 @@ pub(super) fn restore_ref(
             "the repositories use different object formats",
         ));
     }
-    let transfer = Transfer::new(&copy, &wanted.object, &git);
+    let transfer = Transfer::new(&copy, &wanted, &git);
     if is_new {
         transfer.complete()?;
     }
-    let is_complete = is_new || transfer.is_complete()?;
+    let is_complete = is_new || transfer.is_complete()? || transfer.try_lacking(job, repository)?;
     // The copy is deleted early, so that syncing the target's file system does not write it.
     drop(copy);
     if !is_complete {
         let copy = WorkCopy::create(job, repository, &temporary, Contents::History)?;
-        Transfer::new(&copy, &wanted.object, &git).complete()?;
+        Transfer::new(&copy, &wanted, &git).complete()?;
     }
     // An existing ref with another value is kept, and the restored ref gets a name below `refs/restored/`.
     let mut stored_name = wanted.name.clone();
@@ -276,16 +270,6 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
             ),
         )),
     }
-}
-
-/// Returns the object that a ref points to, or `None` if the ref does not exist. The object need not exist. `name`
-/// begins with `refs/`, so Git cannot take it for an option.
-fn resolve_ref(git: &Git, name: &str) -> Result<Option<String>> {
-    let format = "--format=%(objectname) %(refname)";
-    let first = git.line(&["for-each-ref", "--count=1", format, name])?;
-    // Git treats the name as a pattern, which other refs may match.
-    let exact = first.split_once(' ').filter(|(_, found)| *found == name);
-    Ok(exact.map(|(object, _)| object.into()))
 }
 
 fn report(summary: String, notes: Vec<String>) -> Report {

@@ -109,6 +109,7 @@ impl<'p> WorkCopy<'p> {
         }
         let mut git = Git::new(&dir.entry(""), &job.options.cancel);
         git.account = rustix::process::geteuid().is_root().then_some(UNUSED_ACCOUNT);
+        git.config.push(("core.fsync".into(), "none".into()));
         let copy = Self {
             git,
             dir,
@@ -132,6 +133,19 @@ impl<'p> WorkCopy<'p> {
         let file = self.private.create_file("temporary", None)?;
         self.private.remove("temporary")?;
         Ok(file)
+    }
+
+    /// Creates or replaces a file that Git can read. `parents` are the directories from the Git directory to the file.
+    pub fn create_file(&self, parents: &[&str], name: &str) -> Result<File> {
+        let account = self.git.account;
+        let mut dir = self.dir.open_dir(".")?;
+        for parent in parents {
+            dir = dir.open_dir(parent).or_else(|_| dir.create_dir(parent))?;
+            fchown(&dir.fd, account.map(|account| account.uid), None)
+                .map_err(dir.error("change the owner of", ""))?;
+        }
+        dir.remove(name)?;
+        dir.create_file(name, account)
     }
 
     /// Lets the unprivileged account reach the copy. Git uses absolute paths, and would report a repository that it

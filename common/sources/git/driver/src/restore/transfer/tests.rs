@@ -23,6 +23,8 @@ const CHUNK_LEN: usize = 16 << 10;
 const LARGE_CHUNKS: usize = 128;
 /// `topic` adds three commits to `main`, each with two trees and a blob.
 const TOPIC_OBJECTS: usize = 12;
+/// The most that a restore of `topic` may read: a third of the large file.
+const TOPIC_BYTES_MAX: usize = LARGE_CHUNKS * CHUNK_LEN / 3;
 
 struct Bare {
     dir: TempDir,
@@ -195,10 +197,65 @@ async fn only_pruned_objects_are_transferred() {
             source.run(packing);
         }
         let target = Bare::with_main(format);
-        restore(&source, None, "v1", &target).await.unwrap();
+        let fetched = restore(&source, None, "v1", &target).await.unwrap();
+        assert!(fetched * CHUNK_LEN < TOPIC_BYTES_MAX, "{format}: {fetched}");
         assert_eq!(target.received(), TOPIC_OBJECTS + 1, "{format} {packing:?}");
         target.assert_has(&source, "v1");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pruned_branch_is_read_from_the_middle_of_a_pack() {
+    for (format, by_offset) in [("sha1", true), ("sha256", true), ("sha1", false)] {
+        let [source, target] = [(); 2].map(|()| {
+            let bare = Bare::with_topic(format);
+            // The longest version of the file becomes the delta base of the others, but `topic` does not reach it.
+            bare.commit("other", Some("main"), &change("dir/file", &noise(2, 71_000)));
+            bare.run(&format!("-c repack.useDeltaBaseOffset={by_offset} repack -adfq"));
+            bare
+        });
+        let blob = memory_file(b"topic:dir/file\n").unwrap();
+        let base = (source.git).run_with(&["cat-file", "--batch-check=%(deltabase)"], Some(blob), None);
+        assert!(base.unwrap().iter().any(|digit| !b"0\n".contains(digit)));
+        for name in ["heads/topic", "heads/other", "tags/v1"] {
+            target.run(&format!("update-ref -d refs/{name}"));
+        }
+        target.run("gc --quiet --prune=now");
+        let kept = target.received();
+
+        let fetched = restore(&source, None, "topic", &target).await.unwrap();
+        assert!(fetched * CHUNK_LEN < TOPIC_BYTES_MAX, "{format}: {fetched}");
+        assert_eq!(target.received(), kept + TOPIC_OBJECTS, "{format}");
+        target.assert_has(&source, "topic");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_may_be_spread_over_packs_and_loose_files() {
+    let source = Bare::with_topic("sha1");
+    source.run("repack -adfq");
+    source.commit("topic", Some("topic"), &version(5));
+    // The second pack repeats the objects of the first, and the loose objects remain.
+    source.run("pack-objects -q --all objects/pack/pack");
+    source.commit("topic", Some("topic"), &version(6));
+    let target = Bare::with_main("sha1");
+    let fetched = restore(&source, None, "topic", &target).await.unwrap();
+    assert!(fetched * CHUNK_LEN < TOPIC_BYTES_MAX, "{fetched}");
+    assert_eq!(target.received(), TOPIC_OBJECTS + 8);
+    target.assert_has(&source, "topic");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tag_of_a_present_commit_is_transferred_alone() {
+    let source = Bare::with_topic("sha1");
+    source.run("repack -adfq");
+    let target = Bare::with_topic("sha1");
+    target.lose("v1");
+    fs::remove_file(target.path("refs/tags/v1")).unwrap();
+    let fetched = restore(&source, None, "v1", &target).await.unwrap();
+    assert!(fetched * CHUNK_LEN < TOPIC_BYTES_MAX, "{fetched}");
+    assert_eq!(target.received(), 1);
+    target.assert_has(&source, "v1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,9 +267,10 @@ async fn borrowed_objects_are_used_on_both_sides() {
     let target = Bare::empty("sha1");
     let borrowed = target_pool.path("objects");
     target.write("objects/info/alternates", borrowed.to_str().unwrap());
-    restore(&source, Some(&source_pool), "topic", &target)
+    let fetched = restore(&source, Some(&source_pool), "topic", &target)
         .await
         .unwrap();
+    assert!(fetched * CHUNK_LEN < TOPIC_BYTES_MAX, "{fetched}");
     assert_eq!(target.received(), TOPIC_OBJECTS);
     target.assert_has(&source_pool, "topic");
 }
@@ -270,6 +328,25 @@ async fn the_objects_of_a_truncated_pack_are_replaced() {
     fs::remove_file(pack.with_extension("idx")).unwrap();
     fs::remove_file(pack).unwrap();
     target.assert_has(&source, "topic");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_packed_blob_is_found_if_it_is_unreferenced_or_the_ref_exists() {
+    let source = Bare::with_topic("sha1");
+    for deleted in [&["heads/main", "heads/topic", "tags/v1"][..], &[]] {
+        let target = Bare::with_topic("sha1");
+        let name = target.run("pack-objects -q --all objects/pack/pack");
+        target.run("prune-packed");
+        for name in deleted {
+            target.run(&format!("update-ref -d refs/{name}"));
+        }
+        let path = target.path(&format!("objects/pack/pack-{name}.pack"));
+        let mut pack = fs::read(&path).unwrap();
+        pack[LARGE_CHUNKS * CHUNK_LEN / 2] ^= 1;
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, pack).unwrap();
+        restore(&source, None, "topic", &target).await.unwrap_err();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
