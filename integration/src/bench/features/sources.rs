@@ -17,7 +17,8 @@ const GIT: Fixture = Fixture {
     peer_needs: &[],
     start: start_git,
     functions: &[r#"
-        # Creates $DATA/app.git with 1 MB in each commit, and damaged.git, which lacks the branch `topic`.
+        # Creates $DATA/app.git with 1 MB in each commit, and two copies that lack a branch. damaged.git lacks `topic`,
+        # whose objects are loose. pruned.git lacks `packed`, whose files are deltas in the pack, and has another pack.
         fill() {
             git config --global user.name Test; git config --global user.email test@example.org
             git config --global gc.auto 0; git config --global core.compression 1
@@ -26,10 +27,16 @@ const GIT: Fixture = Fixture {
                 mkdir "work/$number"; head -c 1000000 /dev/urandom | split -b 20000 - "work/$number/"
                 git -C work add "$number"; git -C work commit -qm "$number"
             done
-            git -C work repack -adq --window=0
+            git -C work checkout -qb packed
+            for number in 1 $((SIZE / 2 + 1)) "$SIZE"; do
+                truncate -s -100 "work/$number/aa"; git -C work commit -qam "shorten $number"
+            done
+            git -C work checkout -q main; git -C work repack -adq
             git clone -q --bare work damaged.git; git clone -q --bare --no-hardlinks work "$DATA/app.git"
             echo topic >work/topic; git -C work add topic; git -C work commit -qm topic
             git -C work push -q "$DATA/app.git" main:topic
+            git clone -q --bare --no-hardlinks "$DATA/app.git" pruned.git
+            git -C pruned.git branch -qD packed; git -C pruned.git gc -q --prune=now
             declare_source "git: {roots: [$DATA]}"
         }
         restore() { holdfastctl restore "$SOURCE" --repository app.git --to "$OUT/app.git" "$@"; }
@@ -46,6 +53,13 @@ const GIT: Fixture = Fixture {
         Case {
             name: "agent-branch",
             holdfast: r#"restore --ref topic --in-place --yes --agent "$AGENT""#,
+            ..GIT_BRANCH
+        },
+        Case {
+            name: "pruned",
+            prepare: r#"cp -a pruned.git "$OUT/app.git""#,
+            holdfast: "restore --ref packed --in-place --yes",
+            peer: Some(r#"git -C "$OUT/app.git" fetch -q "$REMOTE" packed:packed"#),
             ..GIT_BRANCH
         },
     ],
