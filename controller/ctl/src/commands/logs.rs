@@ -13,6 +13,7 @@ use crate::{
     cluster::Cluster,
     output::{self, Format, bytes, count_of},
 };
+use futures::future::join;
 use holdfast_client::restore::{FileOptions, RecoveryOptions};
 use holdfast_core::{
     ErrorKind, Fault, Generation, Result, SourceRef, UnixMillis,
@@ -168,14 +169,14 @@ pub(crate) async fn recover(
 }
 
 async fn open_in_cluster(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
-    let agents = get::agents(cluster).await?;
+    let (agents, summary) = join(get::agents(cluster), get::journal_summary(cluster, source)).await;
+    let agents = agents?;
     let agent = agents.iter().find(|row| row.name == source.agent.as_str());
     let vault = agent.map(|row| row.vault).ok_or_else(|| {
         not_found(format!("agent {} does not exist", source.agent))
             .with_hint("read the logs from a store: add --from STORE --kit FILE")
     })?;
-    let summary = get::journal_summary(cluster, source).await?;
-    let closed_generations = summary
+    let closed_generations = summary?
         .closed
         .into_iter()
         .map(|closed| Some(Generation(closed.generation)));

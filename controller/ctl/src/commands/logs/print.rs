@@ -82,10 +82,21 @@ impl Printer {
 }
 
 impl Sink for Printer {
-    fn data(&mut self, log: &[u8], time: UnixMillis, data: &[u8]) -> Result<()> {
-        let output = &mut self.output;
-        self.lines
-            .push(log, time, data, &mut |line| output.print_line(line, None))
+    fn data(&mut self, log: &[u8], time: UnixMillis, mut data: &[u8]) -> Result<()> {
+        let is_verbatim = self.output.format == LogFormat::Text && !self.output.is_terminal;
+        let mut print = |line: Line<'_>| self.output.print_line(line, None);
+        // The first line may continue an earlier one, and the last may be unfinished. Those between need no splitting.
+        if is_verbatim
+            && let Some(first) = data.iter().position(|byte| *byte == b'\n')
+            && let Some(last) = data.iter().rposition(|byte| *byte == b'\n')
+            && first < last
+        {
+            self.lines.push(log, time, &data[..=first], &mut print)?;
+            let bytes = &data[first + 1..=last];
+            print(Line { log, time, bytes })?;
+            data = &data[last + 1..];
+        }
+        self.lines.push(log, time, data, &mut print)
     }
 
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()> {

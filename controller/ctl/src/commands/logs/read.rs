@@ -3,12 +3,14 @@
 //! A *gap* is a period from which lines may be missing.
 
 use crate::output::short_time;
+use futures::future::join;
 use holdfast_core::{
     ErrorKind, Fault, HasKind as _, Result, StreamId, UnixMillis, fault::unsupported, message, now,
     unix_millis,
 };
 use holdfast_driver_logs::restore::PathFilter;
 use holdfast_logs::{Event, events, journald};
+use holdfast_repo::stream::Batch;
 use holdfast_restore::{RestoreError, StreamError, StreamReader, shown};
 
 /// A note is printed if the stored data ends more than this long ago.
@@ -111,25 +113,20 @@ impl RangeReader<'_> {
             return Ok(());
         }
         let mut records = journal.read_times(stream, since, UnixMillis::MAX);
+        let mut next = records.next().await;
         loop {
-            match records.next().await {
+            match next {
                 Ok(None) => return Ok(()),
+                Ok(Some(batch)) if batch.range().last_time.min(limit) > until => {
+                    return self.process_batch(&batch, limit);
+                }
                 Ok(Some(batch)) => {
-                    for record in batch.records() {
-                        let time = record.time.min(limit);
-                        if record.time > limit && limit > until {
-                            self.report_gap(&format!(
-                                "some lines were stored while the controllers' date was wrong; they have the time {}",
-                                short_time(limit)
-                            ));
-                        }
-                        self.process_record(time, record.bytes)?;
-                        // Stop only after processing the first record beyond the range. That record shows whether the
-                        // agent was paused, or lost lines, at the end of the range.
-                        if time > until {
-                            return Ok(());
-                        }
-                    }
+                    // `join` polls in order, so another thread decodes the next batch while this one is processed.
+                    let process = async { self.process_batch(&batch, limit) };
+                    let processed;
+                    (next, processed) = join(records.next(), process).await;
+                    processed?;
+                    continue;
                 }
                 Err(RestoreError::Stream(error @ StreamError::Expired(_))) => {
                     self.report_missing_start(&error.to_string())
@@ -143,7 +140,29 @@ impl RangeReader<'_> {
                 }
                 Err(error) => return Err(Fault::from(error)),
             }
+            next = records.next().await;
         }
+    }
+
+    /// Processes the records of a batch up to the end of the range. Their times are lowered to `limit`.
+    fn process_batch(&mut self, batch: &Batch, limit: UnixMillis) -> Result<()> {
+        let until = self.query.until;
+        for record in batch.records() {
+            let time = record.time.min(limit);
+            if record.time > limit && limit > until {
+                self.report_gap(&format!(
+                    "some lines were stored while the controllers' date was wrong; they have the time {}",
+                    short_time(limit)
+                ));
+            }
+            self.process_record(time, record.bytes)?;
+            // Stop only after processing the first record beyond the range. That record shows whether the agent was
+            // paused, or lost lines, at the end of the range.
+            if time > until {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Passes the selected data of one stream record to the sink, and reports the gaps and pauses in it.
