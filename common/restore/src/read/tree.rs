@@ -163,7 +163,7 @@ impl Snapshot {
         if *size > max as u64 {
             return Err(RestoreError::BadTree("the file is too large to read into memory").at(path));
         }
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(*size as usize);
         write_content(opener, content, *size, path, &mut bytes)?;
         Ok(Some(bytes))
     }

@@ -114,14 +114,17 @@ impl StreamRecords {
             };
             let is_already_returned = (range.end, Some(range.last_time)) <= (self.offset, self.time);
             if is_already_returned || range.last_time < self.from_time {
-                self.offset = self.offset.max(range.end);
-                self.time = self.time.max(Some(range.last_time));
+                self.pass(range);
                 self.index += 1;
             } else if range.start > self.offset {
                 self.cross_gap(opener, range.start)?;
             } else {
                 let (batch, part_count) = self.load(opener, range)?;
                 self.index += part_count;
+                if self.selects_all(&batch) {
+                    self.pass(batch.range());
+                    return Ok(Some(batch));
+                }
                 if let Some(selected) = self.select(&batch)? {
                     return Ok(Some(selected));
                 }
@@ -165,6 +168,12 @@ impl StreamRecords {
             .map(|pair| pair[1].range)
     }
 
+    /// Moves the offset and the time to the end of `range`, unless they are beyond it.
+    fn pass(&mut self, range: StreamRange) {
+        self.offset = self.offset.max(range.end);
+        self.time = self.time.max(Some(range.last_time));
+    }
+
     fn has_reached_until_time(&self) -> bool {
         self.time >= Some(self.until_time)
     }
@@ -205,6 +214,20 @@ impl StreamRecords {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether [`Self::select`] would return a copy of the complete batch.
+    fn selects_all(&self, batch: &Batch) -> bool {
+        let range = batch.range();
+        let mut time = self.time;
+        range.start == self.offset
+            && range.end < self.until_offset
+            && range.last_time <= self.until_time
+            && batch.records().all(|record| {
+                let is_new = !record.bytes.is_empty() || Some(record.time) > time;
+                time = time.max(Some(record.time));
+                is_new && record.time >= self.from_time
+            })
     }
 
     /// Advances past a batch that starts at or before the current offset, and returns its new records within the limits.
