@@ -89,6 +89,24 @@ impl Cluster {
         cluster
     }
 
+    /// Like `start_with`, for a controller that listens on `port` and that clients reach at `public_port`, such as that
+    /// of a proxy.
+    pub fn start_behind(public_port: u16, port: u16, options: Options) -> Self {
+        let address = format!("127.0.0.1:{public_port}");
+        let mut cluster = Self::init(Options {
+            address: Some(address.clone()),
+            ..options
+        });
+        cluster.move_controller(&format!("127.0.0.1:{port}"));
+        // Clients prefer the addresses that a cluster advertises.
+        let config = fs::read_to_string(cluster.controller_config()).unwrap();
+        let node = format!("[node]\nadvertise = {address:?}\n");
+        fs::write(cluster.controller_config(), config.replace("[node]\n", &node)).unwrap();
+        cluster.start_controller(None);
+        cluster.wait_ready();
+        cluster
+    }
+
     /// Initialises a cluster without starting any process.
     pub fn init(options: Options) -> Self {
         let base = options.base.clone().unwrap_or_else(std::env::temp_dir);

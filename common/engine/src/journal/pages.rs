@@ -10,7 +10,7 @@ use super::{
     records::Records,
     sealing::{Encoding, FileMetadata, PageFile, Sealing},
     session::{PageSession, is_session_ended},
-    shared::{Shared, page_interval},
+    shared::{Shared, Summarize, page_interval},
 };
 use crate::blocking::blocking;
 use holdfast_core::{ErrorKind, Fault, Result, StreamRange, UnixMillis, fault, limits::INTERRUPTION_MAX};
@@ -23,6 +23,8 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WAL_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum pause between attempts to archive a WAL file. It is short because synchronous commits may be waiting.
 const WAL_RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Maximum length of a summary, which must fit into the page's root object. A longer one is omitted.
+const SUMMARY_MAX: usize = 64 << 10;
 
 /// Stores pages of range entries until one fails permanently.
 pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
@@ -37,6 +39,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
         workers: 1,
         ..wal_settings
     };
+    let summarize = shared.options.summarize;
     loop {
         let _ = tokio::time::timeout(check_interval, shared.wake_sealer.notified()).await;
         loop {
@@ -45,7 +48,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
             let Some(page) = page else { break };
             let entries = {
                 let _memory_guard = shared.journal.page_memory.lock().await;
-                Arc::new(blocking(move || encode(page)).await?)
+                Arc::new(blocking(move || encode(page, summarize)).await?)
             };
             let backoff = Backoff::within(INTERRUPTION_MAX);
             store(shared, &sealing, &entries, PageContent::Ranges, backoff).await?;
@@ -163,6 +166,10 @@ async fn store_once<F: PageFile + Send + 'static>(
     if let (Some(kind), Some(first)) = (&shared.kind, sealed.first_mut()) {
         first.tree.entry.tree_attributes().source_kind = Some(kind.clone());
     }
+    // A page has several range entries only where a stream is interrupted, so one summary is enough.
+    if let (Some(summary), Some(first)) = (files[new_indexes[0]].summary(), sealed.first_mut()) {
+        first.tree.entry.tree_attributes().summary = Some(summary.to_vec());
+    }
     if shared.ended.is_cancelled() {
         // This writer has ended, and another one may have continued the segment, so do not append the page.
         return Err(shared.failure());
@@ -194,15 +201,21 @@ fn conflict_error(shared: &Shared, name: &str) -> Fault {
 struct RangeEntry {
     range: StreamRange,
     bytes: Vec<u8>,
+    summary: Option<Vec<u8>>,
 }
 
-fn encode(page: Vec<Records>) -> Result<Vec<RangeEntry>> {
+fn encode(page: Vec<Records>, summarize: Option<Summarize>) -> Result<Vec<RangeEntry>> {
     let entries = buffer::entries(page)?.into_iter();
     entries
         .map(|entry| {
+            let summary = summarize.and_then(|summarize| {
+                let records: Vec<&[u8]> = entry.records().map(|record| record.bytes).collect();
+                summarize(&records)
+            });
             Ok(RangeEntry {
                 range: entry.range(),
                 bytes: entry.encode_entry()?,
+                summary: summary.filter(|summary| summary.len() <= SUMMARY_MAX),
             })
         })
         .collect()
@@ -225,6 +238,10 @@ impl PageFile for RangeEntry {
 
     fn about(&self) -> Result<FileMetadata> {
         Ok(FileMetadata::written_at(self.range.last_time))
+    }
+
+    fn summary(&self) -> Option<&[u8]> {
+        self.summary.as_deref()
     }
 }
 

@@ -42,6 +42,10 @@ pub trait PageFile: Sync {
     fn read_piece(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<Encoding>;
     /// Returns the file's metadata after it has been read. Fails if the file changed in the meantime.
     fn about(&self) -> Result<FileMetadata>;
+    /// The summary of a range entry.
+    fn summary(&self) -> Option<&[u8]> {
+        None
+    }
 }
 
 /// The form in which a [`PageFile`] has supplied a piece.

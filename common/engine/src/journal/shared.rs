@@ -34,6 +34,9 @@ pub(crate) fn page_interval() -> Duration {
     PAGE_INTERVAL
 }
 
+/// Returns the summary of a range entry with these records, if it can have one. Readers use it to skip the entry.
+pub(super) type Summarize = fn(&[&[u8]]) -> Option<Vec<u8>>;
+
 /// How a stream is written.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriterOptions {
@@ -46,6 +49,8 @@ pub struct WriterOptions {
     /// Whether to fence another agent's writer. Otherwise, opening fails with `Conflict` while that writer is
     /// connected.
     pub take_over: bool,
+    /// Set if range entries are stored with a summary.
+    pub summarize: Option<Summarize>,
 }
 
 /// The state of a writer that its follower's report shows.

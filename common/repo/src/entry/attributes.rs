@@ -40,6 +40,8 @@ const TAG_HOOKS: u64 = 16;
 const TAG_GAPS: u64 = 18;
 /// The inventory of the host. Only on the first tree of a root object.
 const TAG_INVENTORY: u64 = 20;
+/// The summary of a range entry. Even, because without it the entry is simply read.
+const TAG_SUMMARY: u64 = 22;
 
 /// Identifies a file that has several hard links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -254,6 +256,7 @@ impl Attributes {
                     .as_deref()
                     .map(|value| (TAG_INVENTORY, value.into())),
             );
+            pairs.extend(tree.summary.as_deref().map(|value| (TAG_SUMMARY, value.into())));
         }
         pairs
     }
@@ -329,6 +332,10 @@ impl Attributes {
                 TAG_GAPS if is_tree_root => attributes.of_tree.get_or_insert_default().has_gaps = true,
                 TAG_INVENTORY if is_tree_root => {
                     attributes.of_tree.get_or_insert_default().inventory = Some(bytes.into());
+                    continue;
+                }
+                TAG_SUMMARY if is_tree_root => {
+                    attributes.of_tree.get_or_insert_default().summary = Some(bytes.into());
                     continue;
                 }
                 unknown if unknown & 1 == 1 => {

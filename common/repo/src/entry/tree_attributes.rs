@@ -57,6 +57,9 @@ pub struct TreeAttributes {
     pub has_gaps: bool,
     /// The encoded inventory of the host. Set only on the first tree of a root object.
     pub inventory: Option<Vec<u8>>,
+    /// What the records of a range entry concern, in the encoding of its source kind. Set only on the first tree of a
+    /// journal page.
+    pub summary: Option<Vec<u8>>,
 }
 
 impl TreeAttributes {
@@ -245,7 +248,7 @@ mod tests {
             users in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
             groups in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
         ) {
-            let of_tree = TreeAttributes { above, users, groups, source_kind: None, has_hooks: true, has_gaps: true, inventory: Some(vec![1, 2]) };
+            let of_tree = TreeAttributes { above, users, groups, source_kind: None, has_hooks: true, has_gaps: true, inventory: Some(vec![1, 2]), summary: Some(Vec::new()) };
             let sealed = RootSealed { trees: vec![tree("/srv/a", of_tree)], ..RootSealed::default() };
             prop_assert_eq!(round_trip(&sealed).unwrap(), sealed);
         }

@@ -1,4 +1,4 @@
-//! The owner names, the source kind and the inventory that a root object records in the attributes of its trees.
+//! The owner names, source kind, inventory and summary that a root object records in the attributes of its trees.
 
 use crate::{
     entry::tree_attributes::{OWNERS_MAX, Owners, TreeAttributes},
@@ -18,6 +18,18 @@ impl RootSealed {
     pub fn inventory(&self) -> Option<&[u8]> {
         let attributes = self.trees.first()?.entry.attributes.as_ref()?;
         attributes.of_tree.as_ref()?.inventory.as_deref()
+    }
+
+    /// The summary of the range entry at `path`, if it has one.
+    pub fn summary(&self, path: &[u8]) -> Option<&[u8]> {
+        let tree = self.trees.first().filter(|tree| tree.path == path)?;
+        tree.entry
+            .attributes
+            .as_ref()?
+            .of_tree
+            .as_ref()?
+            .summary
+            .as_deref()
     }
 
     /// Stores as many owner names as fit, using the first tree for overflow. Returns the number of names left out.

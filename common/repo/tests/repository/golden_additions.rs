@@ -101,6 +101,21 @@ fn roots_record_the_source_kind_as_attribute_14() {
     assert!(decrypt_sealed_part(&bytes).ends_with(&[attributes, owners].concat()));
 }
 
+#[test]
+fn roots_record_a_summary_as_attribute_22() {
+    let mut expected = root(dir_leaf().id);
+    let path = expected.sealed.trees[0].path.clone();
+    assert_eq!(expected.sealed.summary(&path), None);
+    expected.sealed.trees[0].entry.tree_attributes().summary = Some(b"cron.log".to_vec());
+    let bytes = expected.encode(&keys(), &signer(7)).unwrap();
+    assert!(!bytes.windows(8).any(|window| window == b"cron.log"));
+    let opened = Root::open(&bytes, &keys()).unwrap();
+    assert_eq!(opened.sealed.summary(&path), Some(&b"cron.log"[..]));
+    assert_eq!(opened.sealed.summary(b"/other"), None);
+    let ending = b"\x01\x16\x08cron.log\x02\0\x04root\xe8\x07\x05alice\x01\x64\x05users";
+    assert!(decrypt_sealed_part(&bytes).ends_with(ending));
+}
+
 /// Decrypts the sealed part of a golden root by hand.
 fn decrypt_sealed_part(root: &[u8]) -> Vec<u8> {
     // The sealed part follows the root's single link, the link's flag byte and a length field.

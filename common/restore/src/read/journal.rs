@@ -222,10 +222,7 @@ impl Journal {
     /// Fetches the page and the blobs of a file. The listed length of the file bounds the memory that this takes.
     pub(crate) async fn fetch(self, name: String) -> Result<FetchedFile> {
         let file = self.listed(&name)?;
-        let page = match self.cached_page(file.page) {
-            Some(page) => page,
-            None => self.fetch_page(file.page).await?,
-        };
+        let page = self.load_page(file.page).await?;
         let path = format!("/{name}").into_bytes();
         let tree = page.root().sealed.trees.iter().find(|tree| tree.path == path);
         let kind = tree.map(|tree| &tree.entry.kind);
@@ -236,6 +233,14 @@ impl Journal {
             _ => self.reader.clone(),
         };
         Ok(FetchedFile { name, page, reader })
+    }
+
+    /// The summary of a range entry, if it has one. Only the entry's page is fetched.
+    pub(crate) async fn summary(self, name: String) -> Result<Option<Vec<u8>>> {
+        let id = self.listed(&name)?.page;
+        let page = self.load_page(id).await?;
+        let summary = page.root().sealed.summary(format!("/{name}").as_bytes());
+        Ok(summary.map(<[u8]>::to_vec))
     }
 
     /// Writes the content of a file to `out`. Blocks the thread.
@@ -302,6 +307,13 @@ impl Journal {
 
     fn cached_page(&self, id: SnapshotId) -> Option<Snapshot> {
         self.page_cache.lock().get(&id).cloned()
+    }
+
+    async fn load_page(&self, id: SnapshotId) -> Result<Snapshot> {
+        match self.cached_page(id) {
+            Some(page) => Ok(page),
+            None => self.fetch_page(id).await,
+        }
     }
 
     async fn fetch_page(&self, id: SnapshotId) -> Result<Snapshot> {

@@ -5,6 +5,7 @@
 //! entries and frames cover together. A *cursor* is opaque data from which the writer resumes reading its source.
 
 mod ahead;
+mod filter;
 mod records;
 mod tail;
 

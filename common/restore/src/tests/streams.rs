@@ -401,6 +401,51 @@ async fn a_lost_page_is_reported_only_when_reading_reaches_it() {
     assert_eq!(drain(&mut records).await, (content(21..PAGES + 1), None));
 }
 
+/// Pages whose summary is their number, except that page 7 has none and page 60 is lost.
+struct SummarizedRoots {
+    pages: Vec<Snapshot>,
+    requested: Arc<Mutex<Vec<u8>>>,
+}
+
+#[async_trait::async_trait]
+impl JournalRoots for SummarizedRoots {
+    async fn root(&self, page: SnapshotId) -> crate::Result<Root> {
+        let number = page.0[0];
+        if number == 60 {
+            return Err(RestoreError::NoSuchSnapshot(page));
+        }
+        self.requested.lock().push(number);
+        let mut root = page_root(&self.pages, number);
+        root.sealed.trees[0].entry.tree_attributes().summary = (number != 7).then(|| vec![number]);
+        Ok(root)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_that_are_skipped_by_their_summary_are_not_fetched() {
+    let requested = Arc::new(Mutex::new(Vec::new()));
+    let roots = |pages| SummarizedRoots {
+        pages,
+        requested: Arc::clone(&requested),
+    };
+    let (reader, counts) = paged_reader(80, 1 << 20, roots).await;
+    let mut records = reader
+        .read(at(10))
+        .only_entries(|_, summary| summary[0].is_multiple_of(25));
+    for number in [7, 25, 50] {
+        assert_eq!(records.next().await.unwrap(), Some(batch(number..number + 1)));
+    }
+    assert!(matches!(
+        records.next().await,
+        Err(RestoreError::NoSuchSnapshot(_))
+    ));
+    records.skip_unreadable();
+    assert!(matches!(drain(&mut records).await.1, Some(StreamError::Gap(_))));
+    assert_eq!(drain(&mut records).await, (content(75..76), None));
+    assert_eq!(counts.requests.load(Relaxed), 4);
+    assert_eq!(requested.lock().len(), 79);
+}
+
 /// Counts serial requests. A request belongs to the round after the last one that the reader has waited for.
 #[derive(Default)]
 struct Rounds {

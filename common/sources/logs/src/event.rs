@@ -3,6 +3,9 @@
 //! An event is a tag (1 byte), a name and a payload. The name and the payload each follow their length (4 bytes,
 //! little-endian).
 
+use crate::journald;
+use std::collections::BTreeSet;
+
 const DATA: u8 = 1;
 const JOURNAL: u8 = 2;
 const GAP: u8 = 3;
@@ -27,7 +30,7 @@ pub enum Event<'a> {
     Journal(&'a [u8]),
     /// Data may be missing.
     Gap {
-        /// The log's path, or [`journald::NAME`](crate::journald::NAME).
+        /// The log's path, or [`journald::NAME`].
         log: &'a [u8],
         /// Why data may be missing.
         reason: GapReason,
@@ -151,6 +154,28 @@ pub fn events(mut record: &[u8]) -> impl Iterator<Item = Result<Event<'_>, Forma
     })
 }
 
+/// Condenses records into one, which has their pauses and an empty [`Event::Data`] for each log with data or a gap.
+/// Returns `None` if a record cannot be read.
+pub fn summarize(records: &[&[u8]]) -> Option<Vec<u8>> {
+    let mut summary = Vec::new();
+    let mut logs: BTreeSet<&[u8]> = BTreeSet::new();
+    for event in records.iter().copied().flat_map(events) {
+        let log = match event.ok()? {
+            Event::Data { log, .. } | Event::Gap { log, .. } => log,
+            Event::Journal(_) => journald::NAME,
+            pause @ Event::Resumed { .. } => {
+                pause.encode(&mut summary);
+                continue;
+            }
+        };
+        logs.insert(log);
+    }
+    for log in logs {
+        Event::Data { log, bytes: &[] }.encode(&mut summary);
+    }
+    Some(summary)
+}
+
 fn decode(tag: u8, bytes: &[u8]) -> Option<(Event<'_>, &[u8])> {
     let (log, rest) = part(bytes)?;
     let (payload, rest) = part(rest)?;
@@ -210,5 +235,32 @@ mod tests {
         assert_eq!(events(&record).collect::<Result<Vec<_>, _>>().unwrap(), written);
         assert!(events(&record[..record.len() - 1]).last().unwrap().is_err());
         assert!(events(b"\x63\0\0\0\0\0\0\0\0").all(|event| event.is_err()));
+    }
+
+    #[test]
+    fn a_summary_has_the_pauses_and_names_each_log_once() {
+        let data = Event::Data {
+            log: b"/a",
+            bytes: b"x\n",
+        };
+        let gap = Event::Gap {
+            log: b"/b",
+            reason: GapReason::Skipped,
+            since: 7,
+        };
+        let mut record = Vec::new();
+        for event in [Event::Journal(b"A=\n\n"), gap, data] {
+            event.encode(&mut record);
+        }
+        let mut paused = Vec::new();
+        Event::Resumed { since: 9 }.encode(&mut paused);
+        data.encode(&mut paused);
+        let expected: &[u8] = b"\x04\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0\
+            \x01\x02\0\0\0/a\0\0\0\0\
+            \x01\x02\0\0\0/b\0\0\0\0\
+            \x01\x08\0\0\0journald\0\0\0\0";
+        assert_eq!(summarize(&[&record[..], &paused[..]]).unwrap(), expected);
+        assert_eq!(summarize(&[&record[..0]]), Some(Vec::new()));
+        assert_eq!(summarize(&[&record[..record.len() - 1]]), None);
     }
 }

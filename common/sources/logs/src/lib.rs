@@ -16,7 +16,7 @@ mod position;
 mod sequences;
 mod tracker;
 
-pub use event::{Event, FormatError, GapReason, events};
+pub use event::{Event, FormatError, GapReason, events, summarize};
 pub use file::{Encoding, File, FileKey, Files, Listing, ReadError, Role, SETTLE_TIME, Stamp};
 pub use holdfast_logs_spec::{JournaldSettings, KIND, Settings};
 pub use lines::{Line, Lines};

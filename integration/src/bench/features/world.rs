@@ -92,7 +92,7 @@ impl World {
         let is_controller_far = setting.link == Link::Far && fixture.distant == Distant::Controller;
         let mut world = Self {
             servers: Vec::new(),
-            cluster: start_cluster(base, is_controller_far)?,
+            cluster: start_cluster(base, is_controller_far),
             setting,
             variables: Vec::new(),
         };
@@ -242,28 +242,20 @@ impl Drop for World {
     }
 }
 
-/// Clients prefer the addresses that a cluster advertises, so a far controller advertises only that of its proxy.
-fn start_cluster(base: &Path, is_far: bool) -> anyhow::Result<Cluster> {
+/// Starts a controller. A far one is reached only through a proxy.
+fn start_cluster(base: &Path, is_far: bool) -> Cluster {
     let port = free_port();
     let public_port = if is_far {
         DelayProxy::to(port, ROUND_TRIP).port
     } else {
         port
     };
-    let address = format!("127.0.0.1:{public_port}");
-    let mut cluster = Cluster::init(Options {
+    let options = Options {
         base: Some(base.into()),
         log: Some("warn".into()),
-        address: Some(address.clone()),
         ..Options::default()
-    });
-    cluster.move_controller(&format!("127.0.0.1:{port}"));
-    let config = fs::read_to_string(cluster.controller_config())?;
-    let node = format!("[node]\nadvertise = {address:?}\n");
-    fs::write(cluster.controller_config(), config.replace("[node]\n", &node))?;
-    cluster.start_controller(None);
-    cluster.wait_ready();
-    Ok(cluster)
+    };
+    Cluster::start_behind(public_port, port, options)
 }
 
 /// Starts an HTTP server that reads and writes the files in `dir`, and returns its port.

@@ -5,6 +5,7 @@ mod histories;
 mod journald;
 mod model;
 mod rotation;
+mod skipping;
 mod verification;
 mod wrong_date;
 

@@ -1,6 +1,6 @@
 //! Iterates over the records of one stream, removing overlaps and reporting gaps.
 
-use super::{StreamReader, TailState, ahead::EntriesAhead};
+use super::{StreamReader, TailState, ahead::EntriesAhead, filter::EntryFilter};
 use crate::{BlobOpener, Result, error::stream::StreamError};
 use holdfast_core::{StreamGap, StreamId, StreamPosition, StreamRange, UnixMillis, limits::STREAM_ENTRY_MAX};
 use holdfast_repo::stream::Batch;
@@ -26,6 +26,8 @@ pub struct StreamRecords {
     is_finished: bool,
     /// Shared with the clone that [`Self::next`] advances.
     ahead: Arc<Mutex<EntriesAhead>>,
+    /// Shared in the same way.
+    filter: Option<Arc<Mutex<EntryFilter>>>,
 }
 
 impl StreamRecords {
@@ -55,6 +57,7 @@ impl StreamRecords {
             pending_error,
             is_finished: !is_inside,
             ahead: Arc::default(),
+            filter: None,
         }
     }
 
@@ -82,6 +85,14 @@ impl StreamRecords {
     #[must_use]
     pub fn until_time(mut self, time: UnixMillis) -> Self {
         self.until_time = time;
+        self
+    }
+
+    /// Skips the range entries whose range and summary `is_needed` rejects, without fetching their content. Entries
+    /// without a summary, and frames, are still read.
+    #[must_use]
+    pub fn only_entries(mut self, is_needed: impl Fn(StreamRange, &[u8]) -> bool + Send + 'static) -> Self {
+        self.filter = Some(Arc::new(Mutex::new(EntryFilter::new(Box::new(is_needed)))));
         self
     }
 
@@ -118,6 +129,9 @@ impl StreamRecords {
                 self.index += 1;
             } else if range.start > self.offset {
                 self.cross_gap(opener, range.start)?;
+            } else if self.is_skipped(range) {
+                self.pass(range);
+                self.index += 1;
             } else {
                 let (batch, part_count) = self.load(opener, range)?;
                 self.index += part_count;
@@ -138,6 +152,15 @@ impl StreamRecords {
         self.index += 1;
     }
 
+    /// Whether the filter skips the next part, which has this range.
+    fn is_skipped(&self, range: StreamRange) -> bool {
+        self.filter.as_ref().is_some_and(|filter| {
+            let mut filter = filter.lock();
+            filter.check_ahead(&self.reader, self.index);
+            filter.skipped.contains(&range)
+        })
+    }
+
     /// Like [`StreamReader::load`] for the next part, which has this range, and reads ahead.
     fn load(&self, opener: &mut BlobOpener, range: StreamRange) -> Result<(Batch, usize)> {
         let journal = &self.reader.journal;
@@ -155,9 +178,11 @@ impl StreamRecords {
         Ok((batch, 1))
     }
 
-    /// The range entries after the next part that may have records within the limits.
+    /// The range entries after the next part that may have records within the limits, and that the filter has accepted.
     fn later_entries(&self) -> impl Iterator<Item = StreamRange> {
-        let neighbours = self.reader.parts[self.index..].windows(2);
+        let filter = self.filter.as_deref();
+        let end = filter.map_or(self.reader.parts.len(), |filter| filter.lock().checked_end);
+        let neighbours = self.reader.parts[self.index..end].windows(2);
         let within = neighbours.take_while(|pair| {
             pair[0].range.last_time <= self.until_time
                 && pair[1].range.stream == self.stream
@@ -166,6 +191,7 @@ impl StreamRecords {
         within
             .filter(|pair| pair[1].frame.is_none())
             .map(|pair| pair[1].range)
+            .filter(move |range| filter.is_none_or(|filter| !filter.lock().skipped.contains(range)))
     }
 
     /// Moves the offset and the time to the end of `range`, unless they are beyond it.

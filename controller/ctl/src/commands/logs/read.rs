@@ -5,8 +5,8 @@
 use crate::output::short_time;
 use futures::future::join;
 use holdfast_core::{
-    ErrorKind, Fault, HasKind as _, Result, StreamId, UnixMillis, fault::unsupported, message, now,
-    unix_millis,
+    ErrorKind, Fault, HasKind as _, Result, StreamId, StreamRange, UnixMillis, fault::unsupported, message,
+    now, unix_millis,
 };
 use holdfast_driver_logs::restore::PathFilter;
 use holdfast_logs::{Event, events, journald};
@@ -17,6 +17,7 @@ use holdfast_restore::{RestoreError, StreamError, StreamReader, shown};
 const STALE_MS: u64 = 60_000;
 
 /// The lines to read. Both times are inclusive.
+#[derive(Clone)]
 pub(super) struct Query {
     pub since: UnixMillis,
     pub until: UnixMillis,
@@ -27,6 +28,17 @@ pub(super) struct Query {
 impl Query {
     fn selects(&self, log: &[u8]) -> bool {
         self.files.is_empty() || self.files.matches(log)
+    }
+
+    /// Whether a range entry with this summary may have selected lines, or gaps or pauses that are reported.
+    fn needs(&self, range: StreamRange, summary: &[u8]) -> bool {
+        // The first record beyond the range ends the read, whichever log it belongs to.
+        range.last_time > self.until
+            || events(summary).any(|event| match event {
+                Ok(Event::Data { log, .. }) => self.selects(log),
+                Ok(Event::Resumed { since }) => since < self.since,
+                _ => true,
+            })
     }
 }
 
@@ -113,6 +125,10 @@ impl RangeReader<'_> {
             return Ok(());
         }
         let mut records = journal.read_times(stream, since, UnixMillis::MAX);
+        if !self.query.files.is_empty() {
+            let query = self.query.clone();
+            records = records.only_entries(move |range, summary| query.needs(range, summary));
+        }
         let mut next = records.next().await;
         loop {
             match next {

@@ -48,6 +48,7 @@ impl LogFollower {
     async fn open_and_follow(&self, context: &FollowerContext) -> Result<()> {
         let options = WriterOptions {
             take_over: true,
+            summarize: Some(holdfast_logs::summarize),
             ..WriterOptions::default()
         };
         let (writer, resume) = context.open_writer(options).await?;

@@ -508,6 +508,7 @@ impl FollowerRun<'_> {
             is_synchronous: self.follower.is_synchronous,
             is_wal: true,
             take_over: journal_timeline.is_some_and(|journal_timeline| journal_timeline < timeline),
+            summarize: None,
         };
         match self.context.open_writer(options).await {
             // The journal belongs to another cluster or another primary. Drop a slot that this run has created, but
