@@ -293,8 +293,8 @@ impl OfflineRepository {
         }
     }
 
-    /// Opens one snapshot. Pack directories are read later, as its blobs are requested.
-    pub async fn snapshot(&self, id: SnapshotId) -> Result<Snapshot> {
+    /// The root of a snapshot. Sends no request to the store.
+    pub fn snapshot_root(&self, id: SnapshotId) -> Result<&Root> {
         let Some(root) = self.roots.get(&id) else {
             let suffix = format!("/{id}");
             let refused = self
@@ -310,6 +310,12 @@ impl OfflineRepository {
                 None => RestoreError::NoSuchSnapshot(id),
             });
         };
+        Ok(root)
+    }
+
+    /// Opens one snapshot. Pack directories are read later, as its blobs are requested.
+    pub async fn snapshot(&self, id: SnapshotId) -> Result<Snapshot> {
+        let root = self.snapshot_root(id)?;
         let RecoveredVault { keys, .. } = self
             .vaults
             .get(&root.clear.vault)

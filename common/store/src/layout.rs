@@ -120,15 +120,15 @@ pub(crate) fn marker_text(id: StoreId) -> String {
 
 /// Whether the store was created as an export. A cluster may have taken it over since.
 pub async fn began_as_export(store: &dyn Store) -> Result<bool, StoreError> {
-    let marker = store.read_file(MARKER, MARKER_MAX as usize).await?;
-    if toml::from_str::<Marker>(&String::from_utf8_lossy(&marker.unwrap_or_default()))
+    let marker = store.read_file(MARKER, MARKER_MAX as usize);
+    let (marker, owner) = futures::future::join(marker, store.read_file(OWNER, Owner::FILE_MAX)).await;
+    if toml::from_str::<Marker>(&String::from_utf8_lossy(&marker?.unwrap_or_default()))
         .is_ok_and(|marker| marker.export)
     {
         return Ok(true);
     }
     // The exports of earlier versions are recognised only by their owner.
-    let owner = store.read_file(OWNER, Owner::FILE_MAX).await?;
-    Ok(owner.is_some_and(|bytes| Owner::parse(&bytes) == Owner::Cluster(ClusterId(store.id().0))))
+    Ok(owner?.is_some_and(|bytes| Owner::parse(&bytes) == Owner::Cluster(ClusterId(store.id().0))))
 }
 
 /// Returns instructions for recreating a lost marker.

@@ -5,6 +5,7 @@ mod access;
 mod directory;
 mod files;
 mod handles;
+mod logins;
 mod probe;
 mod session;
 mod ssh;
@@ -17,11 +18,10 @@ use access::Access;
 use async_trait::async_trait;
 use bytes::Bytes;
 use directory::Directory;
-use futures::future::{join, try_join};
+use futures::future::join;
 use holdfast_core::{ClusterId, StoreId};
 use parking_lot::Mutex;
 pub(crate) use probe::SftpLocation;
-use session::Session;
 use std::{
     collections::{HashMap, VecDeque},
     sync::Arc,
@@ -46,11 +46,34 @@ pub struct SftpStore {
     id: StoreId,
     /// How long an operation is retried after the connection breaks. It is always retried once.
     outage_max: Duration,
-    /// For each area, the last name of the newest page, and the objects after it that were read with that page.
     continuations: Arc<Mutex<HashMap<Area, Continuation>>>,
 }
 
-type Continuation = (ObjectName, VecDeque<Listed>);
+/// The part of an area's newest listing that has not been returned yet.
+struct Continuation {
+    started: Instant,
+    /// The last name of the previous page.
+    last: Option<ObjectName>,
+    rest: VecDeque<Listed>,
+    /// Whether the listing has reached the end of the area.
+    is_complete: bool,
+}
+
+impl Continuation {
+    /// A first page always needs a new listing.
+    fn has_page(&self, after: Option<&ObjectName>, limit: usize) -> bool {
+        after.is_some() && after == self.last.as_ref() && (self.is_complete || self.rest.len() >= limit)
+    }
+
+    fn take_page(&mut self, limit: usize) -> Vec<Listed> {
+        let page: Vec<_> = self.rest.drain(..limit.min(self.rest.len())).collect();
+        self.last = page.last().map(|listed| listed.name.clone());
+        if self.rest.is_empty() {
+            self.rest.shrink_to_fit();
+        }
+        page
+    }
+}
 
 struct Server {
     location: Arc<str>,
@@ -208,12 +231,13 @@ impl Server {
             }
             _ => {}
         }
-        match Session::connect(&self.access).await {
+        match logins::session(&self.access).await {
             Ok(session) => {
                 let directory = Directory {
                     session,
                     location: Arc::clone(&self.location),
                     root: self.access.address.root.as_path().into(),
+                    synced_dirs: Arc::default(),
                 };
                 *connection = Connection::Open(directory.clone());
                 Ok(directory)
@@ -236,6 +260,14 @@ impl Server {
     }
 }
 
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Connection::Open(directory) = self.connection.get_mut() {
+            logins::linger(Arc::clone(&directory.session));
+        }
+    }
+}
+
 #[async_trait]
 impl Store for SftpStore {
     fn id(&self) -> StoreId {
@@ -248,12 +280,7 @@ impl Store for SftpStore {
 
     async fn owner(&self) -> Result<Owner> {
         self.run(|directory| async move {
-            let read = directory.read_small(OWNER, Owner::FILE_MAX);
-            let (text, ()) = try_join(read, directory.check_online(self.id)).await?;
-            // Only a later check shows that the file is not missing because the disk was just unmounted.
-            if text.is_none() {
-                directory.check_online(self.id).await?;
-            }
+            let text = directory.read_online(self.id, OWNER, Owner::FILE_MAX).await??;
             Ok(text.map_or(Owner::Nobody, |text| Owner::parse(&text)))
         })
         .await
@@ -261,8 +288,7 @@ impl Store for SftpStore {
 
     async fn read_file(&self, path: &str, max: usize) -> Result<Option<Bytes>> {
         self.run(|directory| async move {
-            let read = directory.read_small(path, max).await;
-            directory.check_online(self.id).await?;
+            let read = directory.read_online(self.id, path, max).await?;
             let refused =
                 |error: StoreError| StoreError::io("reading a file", path, std::io::Error::other(error));
             Ok(read.map_err(refused)?.map(Bytes::from))
@@ -296,22 +322,31 @@ impl Store for SftpStore {
 
     /// A directory can only be read as a whole, so the objects beyond `limit` are kept for the next page.
     async fn list(&self, area: Area, after: Option<&ObjectName>, limit: usize) -> Result<Vec<Listed>> {
-        let continuation = self.continuations.lock().remove(&area);
-        let mut objects = match continuation {
-            Some((last, rest)) if after == Some(&last) && rest.len() >= limit => rest,
-            _ => {
-                let listed = self.run(|directory| async move {
-                    let listed = directory.list(area, after, limit).await?;
-                    directory.check_online(self.id).await.map(|()| listed)
-                });
-                listed.await?.into()
-            }
+        if let Some(continuation) = self.continuations.lock().get_mut(&area)
+            && continuation.has_page(after, limit)
+        {
+            return Ok(continuation.take_page(limit));
+        }
+        let started = Instant::now();
+        let listed = self.run(|directory| async move {
+            let listed = directory.list(area, after, limit).await?;
+            directory.check_online(self.id).await.map(|()| listed)
+        });
+        let listed = listed.await?;
+        let mut continuation = Continuation {
+            started,
+            last: None,
+            is_complete: listed.len() < limit,
+            rest: listed.into(),
         };
-        let page: Vec<_> = objects.drain(..limit.min(objects.len())).collect();
-        if let Some(last) = page.last().filter(|_| !objects.is_empty()) {
-            self.continuations
-                .lock()
-                .insert(area, (last.name.clone(), objects));
+        let page = continuation.take_page(limit);
+        // An older listing may lack objects that existed when another caller read its first page.
+        let mut continuations = self.continuations.lock();
+        if continuations
+            .get(&area)
+            .is_none_or(|other| other.started <= started)
+        {
+            continuations.insert(area, continuation);
         }
         Ok(page)
     }

@@ -105,6 +105,16 @@ impl Access {
         })
     }
 
+    /// A hash of everything that decides whether a login succeeds.
+    pub fn login_digest(&self) -> Vec<u8> {
+        let Address { user, host, port, .. } = &self.address;
+        let account = format!("{:?}", (user, host, port, self.fingerprints()));
+        let mut hash = digest::Context::new(&digest::SHA256);
+        hash.update(account.as_bytes());
+        hash.update(self.private_key.as_bytes());
+        hash.finish().as_ref().to_vec()
+    }
+
     /// The fingerprints of the pinned host keys, as `ssh-keygen -l` prints them.
     pub fn fingerprints(&self) -> String {
         let fingerprint = |key: &HostKey| {

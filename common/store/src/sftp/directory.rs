@@ -15,7 +15,9 @@ use futures::{
 };
 use holdfast_core::StoreId;
 use openssh_sftp_client_lowlevel::{Extensions, SftpErrorKind};
+use parking_lot::Mutex;
 use std::{
+    collections::HashSet,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -23,11 +25,10 @@ use std::{
 
 /// A temporary file that has not changed for this long belongs to an interrupted upload.
 const UPLOAD_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Initial and maximum number of directories that are read concurrently. The number grows by the given factor while
-/// they hold too few objects to fill a page.
+/// Initial and maximum number of directories that are read concurrently. After the first ones, it is the number that
+/// is expected to fill the page.
 const CONCURRENT_DIRS_MIN: usize = 8;
 const CONCURRENT_DIRS_MAX: usize = 128;
-const CONCURRENT_DIRS_GROWTH: usize = 4;
 /// The flag of `statvfs@openssh.com` for a read-only file system.
 const READ_ONLY: u64 = 1;
 /// After a failed write, a file system counts as full if less than this is free in addition to the object's size.
@@ -49,6 +50,8 @@ pub(super) struct Directory {
     pub session: Arc<Session>,
     pub location: Arc<str>,
     pub root: Arc<Path>,
+    /// Directories of the store whose existence has been made durable through this session.
+    pub synced_dirs: Arc<Mutex<HashSet<String>>>,
 }
 
 impl Directory {
@@ -81,6 +84,19 @@ impl Directory {
     pub async fn read_small(&self, name: &str, max: usize) -> Result<Option<Vec<u8>>> {
         let read = async { self.session.open(&self.path(name)).await?.read_start(max).await };
         optional(read.boxed().await).map_err(self.failed("reading", name))
+    }
+
+    /// Runs [`Self::read_small`], whose result is the inner one, together with [`Self::check_online`].
+    pub async fn read_online(&self, id: StoreId, name: &str, max: usize) -> Result<Result<Option<Vec<u8>>>> {
+        let read = async {
+            let read = self.read_small(name, max).await;
+            // Only a later check shows that the file is not missing because the disk was just unmounted.
+            if !matches!(read, Ok(Some(_))) {
+                self.check_online(id).await?;
+            }
+            Ok::<_, StoreError>(read)
+        };
+        Ok(try_join(read, self.check_online(id)).await?.0)
     }
 
     /// Checks that a store can be created here. Ignores the entries that an interrupted [`Self::create`] leaves.
@@ -176,7 +192,7 @@ impl Directory {
             Err(error) => error,
         };
         // A directory may have been removed.
-        self.session.synced_dirs.lock().clear();
+        self.synced_dirs.lock().clear();
         // SFTP version 3 has no status for a full disk.
         let is_full = matches!(
             error,
@@ -247,7 +263,7 @@ impl Directory {
         let mut changed = vec![self.path(parent_of(name))];
         changed.extend(new_dirs.iter().map(|dir| self.path(parent_of(dir))));
         session.sync_dirs(&changed).await?;
-        session.synced_dirs.lock().extend(new_dirs);
+        self.synced_dirs.lock().extend(new_dirs);
         Ok(finished)
     }
 
@@ -279,7 +295,7 @@ impl Directory {
 
     /// The directories in the path `name` that are not known to exist durably, outermost first.
     fn unsynced_dirs_above(&self, name: &str) -> Vec<String> {
-        let synced = self.session.synced_dirs.lock();
+        let synced = self.synced_dirs.lock();
         name.match_indices('/')
             .map(|(end, _)| name[..end].to_owned())
             .filter(|dir| !synced.contains(dir))
@@ -381,7 +397,7 @@ impl Directory {
                 .collect();
         }
         let mut listed = Vec::new();
-        let mut concurrency = CONCURRENT_DIRS_MIN;
+        let (mut concurrency, dir_count) = (CONCURRENT_DIRS_MIN, dirs.len());
         while listed.len() < limit && !dirs.is_empty() {
             let mut listings = Vec::new();
             for dir in dirs.drain(..concurrency.min(dirs.len())) {
@@ -390,7 +406,9 @@ impl Directory {
             for objects in try_join_all(listings).await? {
                 listed.extend(objects.into_iter().filter(|object| Some(&object.name) > after));
             }
-            concurrency = CONCURRENT_DIRS_MAX.min(concurrency * CONCURRENT_DIRS_GROWTH);
+            let per_dir = listed.len().div_ceil(dir_count - dirs.len()).max(1);
+            let needed = limit.saturating_sub(listed.len()) / per_dir;
+            concurrency = needed.clamp(CONCURRENT_DIRS_MIN, CONCURRENT_DIRS_MAX);
         }
         Ok(listed)
     }

@@ -11,7 +11,6 @@ use openssh_sftp_client_lowlevel::{
 };
 use parking_lot::Mutex;
 use std::{
-    collections::HashSet,
     io,
     num::NonZeroUsize,
     pin::pin,
@@ -65,7 +64,7 @@ impl Failure {
     }
 }
 
-/// Serialised requests that have not been sent yet. Their number is bounded by the store's limit on concurrent operations
+/// Serialised requests that have not been sent yet. Their number is bounded by each store's limit on concurrent operations
 /// and each operation's limit on pending requests.
 #[derive(Default)]
 pub(super) struct Outbox {
@@ -117,8 +116,6 @@ pub(super) struct Session {
     link: Arc<Link>,
     pub extensions: Extensions,
     pub handles: Handles,
-    /// Directories of the store whose existence this session has made durable.
-    pub synced_dirs: Mutex<HashSet<String>>,
 }
 
 impl Session {
@@ -141,7 +138,6 @@ impl Session {
             link,
             extensions: Extensions::empty(),
             handles: Handles::new(),
-            synced_dirs: Mutex::default(),
         };
         session.extensions = match timeout(CONNECT_TIMEOUT, hello).await {
             Ok(Ok(extensions)) => extensions,

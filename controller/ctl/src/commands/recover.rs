@@ -25,6 +25,7 @@ use holdfast_driver_postgres::restore::{
 use holdfast_drivers::position_of;
 use holdfast_job::gap;
 use holdfast_net::kit::RecoveryKit;
+use holdfast_repo::Root;
 use holdfast_restore::{Cause, OfflineRepository, RecoveredSnapshot, Snapshot, replay::StreamReplay, shown};
 use holdfast_store::{
     BucketStore, DirStore, MARKER, Store, StoreError, StoreKind, is_world_accessible, marker_hint,
@@ -127,7 +128,7 @@ pub(crate) async fn run(mut args: RecoverArgs) -> Result<()> {
     };
     let snapshot = open_chosen(&mut repository, &chosen, &mut args).await?;
     let scope = restore::by_kind::Request::from(&args).scope();
-    let has_files = snapshot.root().sealed.source_kind().is_none() && !is_cluster(&snapshot);
+    let has_files = snapshot.root().sealed.source_kind().is_none() && !is_cluster(snapshot.root());
     let versions = match has_files && !chosen.is_named {
         true => older_versions_in_store(&repository, &snapshot, &scope).await,
         false => Vec::new(),
@@ -309,8 +310,8 @@ fn continuation_count(repository: &OfflineRepository, snapshot: &Snapshot) -> us
     holdfast_driver_postgres::restore::continuations(&repository.journal(snapshot)).count()
 }
 
-fn is_cluster(snapshot: &Snapshot) -> bool {
-    let trees = &snapshot.root().sealed.trees;
+fn is_cluster(root: &Root) -> bool {
+    let trees = &root.sealed.trees;
     trees.iter().any(|tree| tree.path == DATA.as_bytes())
 }
 

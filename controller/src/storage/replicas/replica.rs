@@ -472,7 +472,7 @@ impl StoreSet {
         }
         let is_intact = match sentinel {
             Some(kind) => store.head(&kind.into()).await?.is_some(),
-            None => store.space().await.is_ok(),
+            None => needs_listing || store.space().await.is_ok(),
         };
         if is_intact && !needs_listing {
             return Ok(());

@@ -13,6 +13,7 @@ use holdfast_core::{
 };
 use holdfast_drivers::position_of;
 use holdfast_net::kit::RecoveryKit;
+use holdfast_repo::Root;
 use holdfast_restore::{
     LostSnapshot, OfflineRepository, RecordsDefect, Snapshot,
     latest::{
@@ -184,7 +185,7 @@ pub(super) async fn choose(
         Some(At::Time(time)) => time,
         _ => UnixMillis::MAX,
     };
-    let measure = measure_of(&repository.snapshot(*newest).await?);
+    let measure = measure_of(repository.snapshot_root(*newest)?);
     let (ids, selection) = repository.select(&source, time, Rule::interactive(measure));
     let Some(id) = selection.chosen.map(|index| ids[index]) else {
         return Err(not_found(format!(
@@ -241,10 +242,10 @@ pub(super) fn refuse_overwriting_remains(
     )))
 }
 
-fn measure_of(snapshot: &Snapshot) -> Measure {
-    match snapshot.root().sealed.source_kind() {
+fn measure_of(root: &Root) -> Measure {
+    match root.sealed.source_kind() {
         Some(kind) => holdfast_specs::snapshots(kind.as_str()).measure,
-        None if is_cluster(snapshot) => Measure::None,
+        None if is_cluster(root) => Measure::None,
         None => Measure::Files,
     }
 }
@@ -257,7 +258,7 @@ pub(super) async fn set_target(
     chosen: &Chosen,
 ) -> Result<()> {
     let is_whole = args.files.is_whole();
-    let is_cluster = is_whole && is_cluster(snapshot);
+    let is_cluster = is_whole && is_cluster(snapshot.root());
     let has_stream = is_whole && !is_cluster && position_of(snapshot).await?.is_some();
     let target = &mut args.target;
     // Without a controller, the original is presumably lost, and the administrator starts its replacement.

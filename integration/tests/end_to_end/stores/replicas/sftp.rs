@@ -87,8 +87,41 @@ async fn sftp_writes_and_lists_many_objects_in_few_round_trips() {
     let before = proxy.round_trips();
     let listed = store.list(Area::Packs, None, 1000).await.unwrap();
     let listing = proxy.round_trips() - before;
-    assert!(listing <= 16, "{listing} round trips");
+    assert!(listing <= 12, "{listing} round trips");
     assert_eq!(listed.len(), names.len());
+
+    // The end of a listing is known, but a new listing finds later objects.
+    let (before, last) = (proxy.round_trips(), Some(&listed[63].name));
+    assert!(store.list(Area::Packs, last, 1000).await.unwrap().is_empty());
+    assert!(proxy.round_trips() - before <= 1);
+    put_packs(&store, 65).await;
+    assert_eq!(store.list(Area::Packs, last, 1000).await.unwrap().len(), 1);
+    assert_eq!(store.list(Area::Packs, None, 1000).await.unwrap().len(), 65);
+
+    let before = proxy.round_trips();
+    assert!(!holdfast_store::began_as_export(&store).await.unwrap());
+    let reads = proxy.round_trips() - before;
+    assert!(reads <= 5, "{reads} round trips");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sftp_shares_a_recent_login_only_for_the_same_keys() {
+    let server = SshServer::start("");
+    server.add_key("other", "");
+    let location = server.location(server.port, "second");
+    let open = async |host, client| {
+        SftpStore::open_or_create(&location, &server.credentials(host, client), StoreId::generate()).await
+    };
+    let first = create(&server, server.port).await.unwrap();
+    let second = open("host", "client").await.unwrap();
+    assert_eq!(server.logins(), 1);
+    assert!(error_text(open("other", "client").await).contains("not the pinned one"));
+    assert!(error_text(open("host", "other").await).contains("authorized_keys"));
+
+    // Each store creates its own directories.
+    for store in [first, second] {
+        put_packs(&store, 2).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
