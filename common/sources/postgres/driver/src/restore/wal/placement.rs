@@ -12,7 +12,11 @@ use std::{
     fs::File,
     io::{self, Read as _, Seek as _, SeekFrom},
     os::fd::BorrowedFd,
+    thread,
 };
+
+/// Maximum number of stored files that are fetched at once. Each needs about three chunks of memory.
+const STAGED_AT_ONCE: usize = 4;
 
 /// Writes journal files into `pg_wal`. Each gets its final name only when it is complete. Other
 /// files there are kept.
@@ -23,8 +27,8 @@ pub(crate) fn place<'n>(
     wal: BorrowedFd<'_>,
     mut on_written: impl FnMut(u64) -> Result<()>,
 ) -> Result<()> {
-    for name in names.filter(|name| journal.files().contains_key(*name)) {
-        let (_, len) = stage(opener, journal, name, wal)?;
+    let names = Vec::from_iter(names.filter(|name| journal.files().contains_key(*name)));
+    let mut finish = |name: &String, len: u64| -> Result<()> {
         let final_name = publish(name, wal)?;
         if journal.streamed_file(name).is_some() && final_name != name.as_str() {
             // Mark a streamed partial segment as archived. Otherwise the server would archive the zero-padded file as a
@@ -34,7 +38,25 @@ pub(crate) fn place<'n>(
             open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
                 .map_err(failed("create", done.as_bytes()))?;
         }
-        on_written(len)?;
+        on_written(len)
+    };
+    let reader = &opener.reader().clone();
+    for batch in names.chunks(STAGED_AT_ONCE) {
+        thread::scope(|scope| -> Result<()> {
+            // A streamed file gets no thread, because its reader has a large read-ahead of its own.
+            let threads = Vec::from_iter(batch.iter().map(|&name| {
+                let fetch = move || stage(&mut reader.opener()?, journal, name, wal);
+                journal.streamed_file(name).is_none().then(|| scope.spawn(fetch))
+            }));
+            for (&name, thread) in batch.iter().zip(threads) {
+                let (_, len) = match thread {
+                    Some(thread) => thread.join().map_err(|_| RestoreError::Worker)??,
+                    None => stage(opener, journal, name, wal)?,
+                };
+                finish(name, len)?;
+            }
+            Ok(())
+        })?;
     }
     Ok(())
 }
