@@ -10,7 +10,10 @@ use crate::{
     sql::{literal, verbatim},
 };
 use holdfast_core::{ErrorKind, count_of};
-use std::io::{BufRead, BufReader, BufWriter, Read as _, Write};
+use std::{
+    io::{BufRead, BufReader, BufWriter, Read as _, Write},
+    thread,
+};
 
 /// What the transaction found and did in one table.
 pub(super) struct Transferred {
@@ -25,10 +28,12 @@ pub(super) fn run(target: &Client, copies: &[TableCopy<'_>], batch: &Batch<'_>) 
     // The definitions are read first, so that no lock on the target is held meanwhile.
     let created: Vec<_> = copies.iter().filter(|copy| copy.merge().is_none()).collect();
     let (definitions, constraints) = match created.first() {
-        Some(first) => (
-            first.create_script(&created)?,
-            first.dump_section(&created, "post-data")?,
-        ),
+        Some(first) => thread::scope(|scope| -> Result<(String, String)> {
+            let constraints = scope.spawn(|| first.dump_section(&created, "post-data"));
+            let definitions = first.create_script(&created)?;
+            let panicked = |_| DumpError::new(ErrorKind::Internal, "a thread that runs pg_dump failed");
+            Ok((definitions, constraints.join().map_err(panicked)??))
+        })?,
         None => Default::default(),
     };
     target.psql()?.run(
