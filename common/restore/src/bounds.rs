@@ -51,6 +51,10 @@ pub const SNAPSHOTS_AHEAD: usize = 2 * NODES_PER_FETCH;
 /// Maximum size of the entries and the content by which a walk runs ahead of an archive, and of the blobs that it keeps
 /// for a later file. The console writes up to two archives at once.
 pub const ARCHIVE_BYTES_AHEAD: usize = 8 * MIB;
+/// Maximum number of regions that are fetched at once for a file that is read in order.
+pub const REGIONS_AHEAD: usize = 4;
+/// Maximum size of their blobs: three ordinary regions, or a heavily patched one.
+pub const FILE_BYTES_AHEAD: usize = 3 * REGION_BYTES + MIB;
 /// Maximum number of range entries that are fetched ahead of a reader of a stream.
 pub const ENTRIES_AHEAD: usize = 32;
 /// Maximum content size of those entries.

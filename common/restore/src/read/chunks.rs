@@ -65,6 +65,36 @@ impl ChunkReader {
         &self.runtime
     }
 
+    /// The asynchronous form of [`BlobOpener::fetch_within`].
+    pub(crate) async fn fetch_within(
+        &self,
+        mut ids: Vec<ChunkId>,
+        bytes: usize,
+    ) -> Result<HashMap<ChunkId, Fetched>> {
+        let mut seen = HashSet::new();
+        ids.retain(|id| seen.insert(*id));
+        let mut found: HashMap<ChunkId, Fetched> = HashMap::with_capacity(ids.len());
+        if let Some(fetched) = &self.fetched {
+            found.extend(ids.iter().filter_map(|id| Some((*id, fetched.get(id)?.clone()))));
+            ids.retain(|id| !fetched.contains_key(id));
+        }
+        let mut budget = bytes;
+        for batch in ids.chunks(IDS_PER_QUERY) {
+            let answers = self.source.fetch_within(batch, budget).await?;
+            if answers.len() != batch.len() {
+                return Err(RestoreError::Protocol(
+                    "the number of blobs differs from the number of IDs",
+                ));
+            }
+            for (id, answer) in batch.iter().zip(answers) {
+                let Some((blob, pack)) = answer else { continue };
+                budget = budget.saturating_sub(blob.len());
+                found.insert(*id, (blob, pack));
+            }
+        }
+        Ok(found)
+    }
+
     /// Blocks until `work` completes. Must not be called on a runtime thread.
     pub fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
@@ -114,29 +144,8 @@ impl BlobOpener {
         ids: impl IntoIterator<Item = ChunkId>,
         bytes: usize,
     ) -> Result<HashMap<ChunkId, Fetched>> {
-        let mut seen = HashSet::new();
-        let mut ids: Vec<ChunkId> = ids.into_iter().filter(|id| seen.insert(*id)).collect();
-        let mut found: HashMap<ChunkId, Fetched> = HashMap::with_capacity(ids.len());
-        if let Some(fetched) = &self.reader.fetched {
-            found.extend(ids.iter().filter_map(|id| Some((*id, fetched.get(id)?.clone()))));
-            ids.retain(|id| !fetched.contains_key(id));
-        }
-        let mut budget = bytes;
-        for batch in ids.chunks(IDS_PER_QUERY) {
-            let fetching = self.reader.source.fetch_within(batch, budget);
-            let answers = self.reader.runtime.block_on(fetching)?;
-            if answers.len() != batch.len() {
-                return Err(RestoreError::Protocol(
-                    "the number of blobs differs from the number of IDs",
-                ));
-            }
-            for (id, answer) in batch.iter().zip(answers) {
-                let Some((blob, pack)) = answer else { continue };
-                budget = budget.saturating_sub(blob.len());
-                found.insert(*id, (blob, pack));
-            }
-        }
-        Ok(found)
+        self.reader
+            .wait(self.reader.fetch_within(ids.into_iter().collect(), bytes))
     }
 
     /// Returns the IDs that are not stored.

@@ -4,7 +4,7 @@
 use crate::{
     BlobOpener, ChunkReader, Fetched, Result,
     bounds::{BLOB_OVERHEAD, LATE_PART_CHUNKS, PART_BYTES_PER_FETCH, PART_CHUNK, PARTS_CACHED},
-    read::tree::memory_len,
+    read::{ahead::Fetch, tree::memory_len},
 };
 use holdfast_core::{ChunkId, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_repo::{BlockHashes, ChunkRef, Extent, Parts, RepoError, Segment, blob::BLOB_MAX};
@@ -99,11 +99,25 @@ impl SegmentReader {
         &self,
         segments: impl IntoIterator<Item = &'s Segment> + Clone,
     ) -> Result<HashMap<ChunkId, Fetched>> {
+        self.opener
+            .fetch_within(self.uncached(segments.clone()), fetch_len(segments))
+    }
+
+    /// Like [`Self::fetch`], in the background.
+    pub fn start_fetch(&self, segments: &[Segment]) -> Fetch<HashMap<ChunkId, Fetched>> {
+        let (ids, len) = (self.uncached(segments), fetch_len(segments));
+        let reader = self.opener.reader().clone();
+        Fetch::start(self.opener.reader(), async move {
+            reader.fetch_within(ids, len).await
+        })
+    }
+
+    fn uncached<'s>(&self, segments: impl IntoIterator<Item = &'s Segment>) -> Vec<ChunkId> {
         let mut ids = Vec::new();
         let mut seen = HashSet::new();
         // A controller also sends the blobs that exceed the limit, so only those that are likely to fit are requested.
         let mut ids_max = SEGMENT_CHUNKS_MAX;
-        for segment in segments.clone() {
+        for segment in segments {
             ids_max += 1;
             match segment {
                 Segment::Whole(chunk) => ids.push(chunk.id),
@@ -118,7 +132,7 @@ impl SegmentReader {
             }
         }
         ids.truncate(ids_max);
-        self.opener.fetch_within(ids, fetch_len(segments))
+        ids
     }
 
     /// Reads a segment's content into `raw`. For a hole, `raw` is left empty.

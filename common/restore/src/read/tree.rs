@@ -1,6 +1,7 @@
 //! Looks up, lists, reads and walks the entries of a snapshot, fetching only the nodes that are needed.
 
 mod compare;
+mod file;
 mod ordered;
 mod page;
 pub mod resolve;
@@ -9,6 +10,7 @@ mod tar;
 
 pub(crate) use compare::compare_last;
 pub use compare::{Change, Difference, compare};
+use file::write_content;
 pub use ordered::{entries, walk};
 pub use page::DirPage;
 pub(crate) use resolve::descend;
@@ -17,18 +19,11 @@ pub(crate) use search::Search;
 use crate::{
     BlobOpener, BlobSource, ChunkReader, RestoreError, Result,
     path::join_path,
-    read::{
-        content::{SegmentReader, chunks_of},
-        file_segments,
-    },
+    read::{content::chunks_of, file_segments},
 };
 use holdfast_core::limits::IDS_PER_QUERY;
-use holdfast_repo::{Content, DirNode, Entry, EntryKind, Root, Segment, VaultKeys};
-use std::{
-    io::{Read as _, Write},
-    ops::ControlFlow,
-    sync::Arc,
-};
+use holdfast_repo::{DirNode, Entry, EntryKind, Root, Segment, VaultKeys};
+use std::{io::Write, ops::ControlFlow, sync::Arc};
 
 /// An entry and its path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -241,46 +236,6 @@ pub(crate) fn memory_len(segment: &Segment) -> usize {
         Segment::Hole(_) => 0,
         _ => usize::try_from(segment.len()).unwrap_or(usize::MAX),
     }
-}
-
-/// Writes a file's content. Segments are fetched a region at a time, so that a long file does not wait for each chunk.
-fn write_content(
-    opener: &mut BlobOpener,
-    content: &Content,
-    size: u64,
-    path: &[u8],
-    out: &mut dyn Write,
-) -> Result<()> {
-    // Use a separate reader, because the visitor cannot borrow the opener that walks the file's nodes.
-    let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
-    let mut region: Vec<Segment> = Vec::new();
-    let mut region_bytes = 0;
-    let mut raw = Vec::new();
-    let mut flush_region = |region: &mut Vec<Segment>| -> Result<()> {
-        let fetched = reader.fetch(region.iter())?;
-        for segment in region.drain(..) {
-            if let Segment::Hole(len) = segment {
-                let mut zeros = std::io::repeat(0).take(len);
-                std::io::copy(&mut zeros, out).map_err(|source| write_error(path, source))?;
-                continue;
-            }
-            reader.read(&segment, &fetched, &mut raw)?;
-            out.write_all(&raw).map_err(|source| write_error(path, source))?;
-        }
-        Ok(())
-    };
-    file_segments::visit(opener, content, size, &mut |_, segment: Segment| {
-        let len = memory_len(&segment);
-        if region_bytes + len > crate::bounds::REGION_BYTES || region.len() >= IDS_PER_QUERY {
-            flush_region(&mut region)?;
-            region_bytes = 0;
-        }
-        region_bytes += len;
-        region.push(segment);
-        Ok(())
-    })
-    .and_then(|()| flush_region(&mut region))
-    .map_err(|error| error.at(path))
 }
 
 /// The top node of a directory; `None` for any other entry.

@@ -1,7 +1,9 @@
 //! Tests that readers need few requests: ten times as much input takes at most twice as many.
 
 use crate::{
-    Difference, Progress, RestoreOptions, Result, Snapshot, TreeEntry, compare,
+    Difference, Progress, RestoreOptions, Result, Snapshot, TreeEntry,
+    bounds::REGION_BYTES,
+    compare,
     events::{self, Findings, scan_files},
     find, restore, shown,
     testing::*,
@@ -9,8 +11,11 @@ use crate::{
 use holdfast_core::{ChunkId, SnapshotId};
 use parking_lot::Mutex;
 use std::{
+    io,
     ops::ControlFlow,
     sync::{Arc, atomic::Ordering::Relaxed},
+    thread,
+    time::Duration,
 };
 
 /// The number of directories in a branch, and of files in each of them.
@@ -286,4 +291,35 @@ async fn an_archive_ends_at_the_first_damage() {
         let names: Vec<&str> = members.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, expected);
     }
+}
+
+/// Accepts its first bytes only after a number of requests have been made.
+struct AwaitsRequests(Arc<Counts>, usize);
+
+impl io::Write for AwaitsRequests {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        for _ in 0..6_000 {
+            if self.0.requests.load(Relaxed) >= self.1 {
+                return Ok(bytes.len());
+            }
+            thread::sleep(Duration::from_millis(10));
+        }
+        Err(io::Error::other("the later regions were not requested"))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn three_regions_of_a_file_are_requested_before_the_first_is_written() {
+    let content = noise(1, 5 * REGION_BYTES / 2);
+    let (snapshot, counts) = counted(&mut Repo::new(), &[("/f", file(content))]).await;
+    let before = counts.requests.load(Relaxed);
+    snapshot.read_file(b"/f", io::sink()).await.unwrap();
+    let after = counts.requests.load(Relaxed);
+    assert!(after - before >= 3);
+    let out = AwaitsRequests(counts, after + (after - before));
+    snapshot.read_file(b"/f", out).await.unwrap();
 }

@@ -12,10 +12,7 @@ pub use discarded::scan_history;
 pub use incident::{Found, find_incident, find_selection};
 pub use listing::add_summary;
 
-use crate::{
-    restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError, lineage_of},
-    write_behind,
-};
+use crate::restore::{Backup, DATA, TABLESPACES, WAL, WalJournal as _, error::PostgresError, lineage_of};
 use checkpoint::{Checkpoint, Results};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_job::wal::Mark;
@@ -345,8 +342,7 @@ impl Wal {
             tracing::debug!(%segment, "scanning WAL");
             scan.begin(segment);
             let written = match &name {
-                Some(name) => write_behind(&mut scan, |out| self.journal.write(opener, name, out))
-                    .map_err(|source| RestoreError::io("scan", name.clone(), source))?,
+                Some(name) => self.journal.write(opener, name, &mut scan),
                 None if is_in_backup => snapshot.reader().opener().and_then(|mut opener| {
                     snapshot.write_file(&mut opener, format!("{WAL}/{segment}").as_bytes(), &mut scan)
                 }),

@@ -15,12 +15,10 @@ mod setup;
 pub mod source;
 mod test_hooks;
 mod wire;
-mod write_behind;
 
 pub use holdfast_postgres_spec::KIND;
 pub use protect::{PostgresArgs, update_ignored_slots};
 pub use wire::wire_spec;
-pub use write_behind::write_behind;
 
 /// The driver of the kind.
 pub struct Driver;

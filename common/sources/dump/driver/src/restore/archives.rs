@@ -5,7 +5,7 @@ use super::{
     replay::{ARCHIVE_NAME, Replay},
     stored::{StoredArchive, check_space},
 };
-use holdfast_driver_postgres::{restore::ScratchServer, write_behind};
+use holdfast_driver_postgres::restore::ScratchServer;
 use holdfast_dump::{
     Client, DumpError, blocks,
     database::{Archive, Extraction, Recovered},
@@ -225,10 +225,11 @@ fn download(job: &mut RestoreJob<'_>, source: &Database, path: &Path) -> Result<
         .size();
     job.options.progress.add_totals(1, len);
     check_space(job, len)?;
-    let copied = write_behind(&mut create_private(path)?, |output| {
-        job.copy_file(stored.as_bytes(), output, DumpError::cancelled)
-    });
-    copied.map_err(io_error("write", path))??;
+    job.copy_file(
+        stored.as_bytes(),
+        &mut create_private(path)?,
+        DumpError::cancelled,
+    )?;
     blocks::write_offsets(path, &source.block_offsets).map_err(io_error("write", path))
 }
 

@@ -15,8 +15,8 @@ use std::{
     thread,
 };
 
-/// Maximum number of stored files that are fetched at once. Each needs about three chunks of memory.
-const STAGED_AT_ONCE: usize = 4;
+/// Maximum number of stored files that are fetched at once. Each may need as much memory as three regions.
+const STAGED_AT_ONCE: usize = 2;
 
 /// Writes journal files into `pg_wal`. Each gets its final name only when it is complete. Other
 /// files there are kept.
