@@ -91,12 +91,11 @@ impl Pages {
         has_lost
     }
 
-    /// Why fetches are waiting, why the last one failed, or why writes were lost.
+    /// Why writes were lost, why fetches are waiting, or why the last one failed.
     pub fn last_error(&self) -> Option<String> {
-        self.reader
-            .outage()
+        let loss = self.loss.get().cloned();
+        loss.or_else(|| self.reader.outage())
             .or_else(|| self.last_error.lock().clone())
-            .or_else(|| self.loss.get().cloned())
     }
 
     pub(super) fn record_loss(&self, error: &io::Error) {

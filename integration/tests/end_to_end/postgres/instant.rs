@@ -349,7 +349,9 @@ fn shutdown_ends_the_mount(fixture: &Fixture, command: &[&str], dir: &Path) {
         (restored.status()["phase"] == "fetched").then_some(())
     });
     let _ = tool("pg_ctl", &["stop", "--mode=fast"], dir).ok();
-    wait::until("the unmount", || (!is_mounted(dir)).then_some(()));
+    wait::until("the unmount", || {
+        (!is_mounted(dir) && !dir.join(".holdfast-instant").exists()).then_some(())
+    });
     let _ = tool("pg_checksums", &["--check"], dir).ok();
     assert_reports(
         restored.instant("resume", &[]),

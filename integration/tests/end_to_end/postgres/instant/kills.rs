@@ -13,6 +13,9 @@ use std::{
 };
 
 const HISTORY_ROWS: &str = "SELECT count(*) FROM pgbench_history";
+/// Settings that come from the server's options and from its isolation.
+const SETTINGS: &str = "SELECT string_agg(setting, ';' ORDER BY name) FROM pg_settings
+    WHERE name IN ('archive_mode', 'fsync', 'listen_addresses', 'port', 'unix_socket_directories')";
 /// Stops an ext4 file system at once, without writing its journal or its cached data.
 const SHUT_DOWN: &str = "import fcntl, os, struct, sys
 EXT4_IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
@@ -194,13 +197,10 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             "round {round}: {fault:?}, {commits} commits, mounted: {was_mounted}; {}",
             resumed.text().trim()
         );
-        // If everything had been fetched, the server is started as usual.
-        if resumed.code != 0 {
-            assert!(
-                resumed.stderr.contains("is an ordinary data directory"),
-                "{}",
-                resumed.stderr
-            );
+        // Without a server, a mount that has fetched everything may end by itself.
+        let has_ended = fault == Fault::Server && resumed.stderr.contains("is an ordinary data directory");
+        assert!(resumed.code == 0 || has_ended, "{}", resumed.stderr);
+        if has_ended {
             let (options, log) = (restored.server.options(), dir.join("log"));
             let start = [
                 "start",
@@ -282,25 +282,70 @@ fn a_full_disk_stops_the_server_and_loses_no_commit() {
     let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
     let restored = fixture.restore(&disk.point.join("pg"), &["restore", SOURCE, "--immediate"]);
     let server = &restored.server;
-    let postmaster = postmaster_pid(server.data());
     pgbench(server, &["--no-vacuum", "--transactions=20"]);
-    server.execute("CREATE TABLE large (i int)");
+    let settings = server.query(SETTINGS);
+    fill_disk_and_resume(&restored, &disk, "while_fetching");
+    // The log is readable through the new mount.
+    let status = restored.instant("status", &[]).ok().text();
+    assert!(status.contains("No space left"), "{status}");
+
+    fixture.set_paused(false);
+    wait_until_fetched(&restored);
+    fill_disk_and_resume(&restored, &disk, "when_fetched");
+    assert_eq!(server.query(SETTINGS), settings);
+    assert_eq!(server.number(HISTORY_ROWS), 20);
+    restored.assert_ordinary();
+}
+
+fn wait_until_fetched(restored: &Restored) {
+    wait::until("the fetch", || {
+        (restored.status()["phase"] == "fetched").then_some(())
+    });
+}
+
+fn fill_disk_and_resume(restored: &Restored, disk: &Disk, table: &str) {
+    let server = &restored.server;
+    let postmaster = postmaster_pid(server.data());
+    server.execute(&format!("CREATE TABLE {table} (i int)"));
 
     let filler = disk.fill();
     let mut insert = server.client("psql");
-    insert.args(["--command", "INSERT INTO large SELECT generate_series(1, 100000)"]);
+    insert
+        .arg("--command")
+        .arg(format!("INSERT INTO {table} SELECT generate_series(1, 100000)"));
     insert.args(["--command", "CHECKPOINT"]);
     let is_committed = Output::of(insert).text().contains("INSERT 0 100000");
     wait::until("the server and the mount to exit", || {
-        (!is_alive(&postmaster) && restored.status()["phase"] == "interrupted").then_some(())
+        (!is_alive(&postmaster) && !is_mounted(server.data())).then_some(())
     });
+    let status = restored.status();
+    assert_eq!(status["phase"], "interrupted");
+    assert!(status["error"].to_string().contains("No space left"), "{status}");
     drop(filler);
 
     let _ = restored.instant("resume", &[]).ok();
-    let rows = server.number("SELECT count(*) FROM large");
+    let rows = server.number(&format!("SELECT count(*) FROM {table}"));
     assert!(rows == 100_000 || (rows == 0 && !is_committed), "{rows}");
-    assert_eq!(server.number(HISTORY_ROWS), 20);
+}
+
+#[test]
+fn a_kill_after_the_fetch_is_resumed_with_the_same_settings() {
+    let fixture = Fixture::start(false);
+    let _ = fixture.archiving.cluster.backup(SOURCE).ok();
+    let dir = fixture.archiving.path("restored");
+    let restored = fixture.restore(&dir, &["restore", SOURCE, "--immediate"]);
+    let server = &restored.server;
+    pgbench(server, &["--no-vacuum", "--transactions=20"]);
+    let settings = server.query(SETTINGS);
     fixture.set_paused(false);
-    let _ = restored.instant("finish", &[]).ok();
+    wait_until_fetched(&restored);
+    kill(&restored.status()["pid"]);
+    wait::until("the kill", || {
+        (restored.status()["phase"] == "interrupted").then_some(())
+    });
+
+    let _ = restored.instant("resume", &[]).ok();
+    assert_eq!(server.query(SETTINGS), settings);
+    assert_eq!(server.number(HISTORY_ROWS), 20);
     restored.assert_ordinary();
 }

@@ -9,6 +9,7 @@
 
 mod control;
 pub(super) mod deferred;
+mod diagnosis;
 mod gate;
 pub(super) mod promotion;
 mod registry;

@@ -14,7 +14,7 @@ mod start_log;
 
 use super::{
     DataDir,
-    instant::{promotion, state::CONTROL_NAME},
+    instant::{self, promotion, state::CONTROL_NAME},
     plan::owner_view::OwnerView,
     wal::replay_end,
 };
@@ -116,7 +116,8 @@ pub enum ServerState {
 /// `Interrupted` if `on_progress` returns false, and `Corrupt` if replay ended before the last commit; in these two
 /// cases the server keeps running.
 pub fn start(start: &Start, on_progress: impl FnMut(Lsn) -> bool) -> Result<Started> {
-    Starting::begin(start)?.wait(on_progress)
+    let started = Starting::begin(start)?.wait(on_progress);
+    started.inspect(|_| instant::state::remove_after_start(&start.dir))
 }
 
 /// A server that has been launched, and may still be recovering. It keeps running when this is dropped.

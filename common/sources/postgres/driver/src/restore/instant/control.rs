@@ -1,6 +1,9 @@
 //! Starts, inspects and stops the background process of an instant restore. All functions block.
 
-use super::state::{self, Server, State};
+use super::{
+    diagnosis,
+    state::{self, Server, State},
+};
 use crate::restore::{
     Start,
     server::{process::is_running, running},
@@ -12,10 +15,7 @@ use holdfast_restore::{
     fuse::{self, refusal},
     scratch_processes, shown,
 };
-use rustix::{
-    fs::OFlags,
-    process::{Pid, Signal, kill_process},
-};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::{
     fmt,
@@ -51,7 +51,8 @@ pub enum Phase {
     Finished,
 }
 
-/// The state of an instant restore. The optional fields are known only while its background process runs.
+/// The state of an instant restore. Except for `error`, the optional fields are known only while its background
+/// process runs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Status {
     /// How far it has progressed.
@@ -62,12 +63,15 @@ pub struct Status {
     pub total_bytes: Option<u64>,
     /// The part of that size that must still be fetched.
     pub missing_bytes: Option<u64>,
-    /// Why fetching currently fails.
+    /// Why fetching currently fails, or why the background process has failed.
     pub error: Option<String>,
     /// The ID of the background process.
     pub pid: Option<u32>,
     /// Whether a server is running in the directory.
     pub is_server_running: bool,
+    /// The last lines of the background process's log.
+    #[serde(default)]
+    pub log: Vec<String>,
 }
 
 /// The content of the mount's status file.
@@ -79,36 +83,47 @@ pub(super) struct LiveStatus {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.summary())?;
+        self.log.iter().try_for_each(|line| write!(f, "\n  log: {line}"))
+    }
+}
+
+impl Status {
+    /// The phase and the state of the server, in one line.
+    pub(super) fn summary(&self) -> String {
         let (total, missing) = (self.total_bytes.unwrap_or(0), self.missing_bytes.unwrap_or(0));
         let server = if self.is_server_running {
             "running"
         } else {
             "not running"
         };
-        match self.phase {
-            Phase::Fetching => write!(
-                f,
+        let phase = match self.phase {
+            Phase::Fetching => format!(
                 "fetching: {} of {} remain",
                 format_size(missing),
                 format_size(total)
-            )?,
-            Phase::Fetched => write!(
-                f,
-                "fetched: all data is local, and the mount ends with the next shutdown"
-            )?,
+            ),
+            Phase::Fetched => "fetched: all data is local, and the mount ends with the next shutdown".into(),
             Phase::Interrupted => {
-                return write!(
-                    f,
-                    "interrupted: the server cannot run until the restore is resumed"
+                return format!(
+                    "interrupted{}: the server cannot run until the restore is resumed",
+                    self.cause()
                 );
             }
-            Phase::Finished => write!(f, "finished: this is an ordinary data directory")?,
-        }
-        write!(f, "; the server is {server}")
+            Phase::Finished => "finished: this is an ordinary data directory".into(),
+        };
+        format!("{phase}; the server is {server}")
     }
-}
 
-impl Status {
+    /// The error in parentheses after a space, or nothing.
+    pub(super) fn cause(&self) -> String {
+        let cause = self
+            .error
+            .as_ref()
+            .map(|error| format!(" ({})", shown(error.as_bytes())));
+        cause.unwrap_or_default()
+    }
+
     /// Fails if the restore needs attention. `program` is the name of this program, for the hint.
     ///
     /// # Errors
@@ -118,7 +133,11 @@ impl Status {
         match (&self.error, self.phase) {
             (_, Phase::Interrupted) => Err(refusal(
                 ErrorKind::Unavailable,
-                format!("the instant restore in {} is interrupted", dir.display()),
+                format!(
+                    "the instant restore in {} is interrupted{}",
+                    dir.display(),
+                    self.cause()
+                ),
                 format!("{program} instant resume {quoted}"),
             )),
             (Some(error), _) => Err(refusal(
@@ -188,7 +207,10 @@ pub fn status(dir: &Path) -> Result<Status> {
             ..live.status
         });
     }
-    let phase = if fuse::is_disconnected(dir) || state::is_unfinished(dir) {
+    let state_dir = read_state(dir).ok().map(|(_, state_dir)| state_dir);
+    let failure = state_dir.as_ref().and_then(diagnosis::failure);
+    let error = failure.filter(|_| !is_server_running(dir));
+    let phase = if fuse::is_disconnected(dir) || state::is_unfinished(dir) || error.is_some() {
         Phase::Interrupted
     } else if dir.join(state::CONTROL_PATH).exists() {
         Phase::Finished
@@ -207,9 +229,10 @@ pub fn status(dir: &Path) -> Result<Status> {
         snapshot: None,
         total_bytes: None,
         missing_bytes: None,
-        error: None,
+        error,
         pid: None,
         is_server_running: phase == Phase::Finished && is_server_running(dir),
+        log: state_dir.as_ref().map(diagnosis::log_tail).unwrap_or_default(),
     })
 }
 
@@ -222,20 +245,23 @@ pub fn snapshot_of(dir: &Path) -> Result<SnapshotId> {
     Ok(read_state(dir)?.0.snapshot)
 }
 
-/// Removes what a killed background process has left: the server that used its mount, that mount, and an obsolete state.
-fn clean_up(dir: &Path) -> Result<()> {
+/// Removes what a killed background process has left: the server that used its mount, and that mount. Returns whether
+/// the directory is complete, and so needs no mount.
+fn clean_up(dir: &Path) -> Result<bool> {
     if fuse::is_disconnected(dir) {
         scratch_processes::stop(dir).map_err(io_error("stop the server in", dir))?;
         fuse::detach(dir)?;
     }
-    if status(dir)?.phase == Phase::Finished {
-        state::remove(File::open(dir).map_err(io_error("open", dir))?.as_fd())?;
-    }
-    Ok(())
+    let is_unmounted = status(dir)?.pid.is_none();
+    Ok(is_unmounted && !state::is_unfinished(dir) && dir.join(state::CONTROL_PATH).exists())
+}
+
+fn remove_state(dir: &Path) -> Result<()> {
+    state::remove(File::open(dir).map_err(io_error("open", dir))?.as_fd())
 }
 
 /// Starts the background process unless it is running, and waits for its mount. `command` must call [`super::serve`]
-/// for the path that is appended to it. Returns how to start the server, or `None` if the directory is an ordinary one
+/// for the path that is appended to it. Returns how to start the server, or `None` if the restore has finished
 /// or the server is running.
 pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
     let dir = &fuse::resolve(dir)?;
@@ -245,9 +271,13 @@ pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
             .filter(|_| !is_server_running(dir))
             .map(|server| server.start(dir)));
     }
-    clean_up(dir)?;
-    if status(dir)?.phase == Phase::Finished {
-        return Ok(None);
+    if clean_up(dir)? {
+        // A state remains if the process has died after fetching everything. A successful start removes it.
+        let server = read_state(dir).ok().and_then(|(state, _)| state.server);
+        return match server {
+            Some(server) if !is_server_running(dir) => Ok(Some(server.start(dir))),
+            _ => remove_state(dir).map(|()| None),
+        };
     }
     if dir.join(state::CONTROL_PATH).exists() {
         return Err(refusal(
@@ -261,11 +291,7 @@ pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
         ));
     }
     let (state, state_dir) = read_state(dir)?;
-    let log = state::open(
-        &state_dir,
-        state::LOG_FILE,
-        OFlags::RDWR | OFlags::CREATE | OFlags::APPEND,
-    )?;
+    let log = diagnosis::open_log(&state_dir)?;
     let log_start = log.metadata().map_or(0, |metadata| metadata.len());
     let output = log.try_clone().map_err(io_error("open the log in", dir))?;
     command.arg(dir).current_dir("/").process_group(0);
@@ -327,7 +353,9 @@ pub fn stop(dir: &Path) -> Result<Status> {
             thread::park_timeout(POLL_INTERVAL);
         }
     }
-    clean_up(dir)?;
+    if clean_up(dir)? {
+        remove_state(dir)?;
+    }
     status(dir)
 }
 

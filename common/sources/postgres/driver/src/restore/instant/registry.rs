@@ -88,7 +88,10 @@ impl Record {
                     }
                 };
                 (
-                    format!("{subject} is interrupted, so its server cannot run"),
+                    format!(
+                        "{subject} is interrupted{}, so its server cannot run",
+                        status.cause()
+                    ),
                     remedy,
                 )
             }
@@ -97,7 +100,7 @@ impl Record {
                 format!("fix the cause, then run: {program} instant status {word}"),
             ),
             (_, None) => (
-                format!("{subject} is unfinished ({status})"),
+                format!("{subject} is unfinished ({})", status.summary()),
                 format!("run: {program} instant finish {word}"),
             ),
         };

@@ -2,7 +2,7 @@
 
 use super::{
     control::{LiveStatus, Phase, Status},
-    deferred,
+    deferred, diagnosis,
     gate::WalGate,
     promotion,
     state::{self, State},
@@ -55,6 +55,7 @@ pub(crate) struct Served {
     overlays: Vec<Arc<Overlay>>,
     pages: Arc<Pages>,
     state: State,
+    state_dir: Arc<OwnedFd>,
     /// Set if WAL was still being fetched when the directory was mounted.
     gate: Option<Arc<WalGate>>,
     is_complete: Arc<AtomicBool>,
@@ -129,8 +130,12 @@ impl Served {
             .iter()
             .flat_map(|(_, files)| files.iter().cloned())
             .collect();
+        let hidden = state_dir
+            .try_clone()
+            .map_err(io_error("open the state in", dir))?;
+        let state_dir = Arc::new(state_dir);
         let mut extras = Some(extras(
-            (&state, state_dir),
+            (&state, Arc::clone(&state_dir), hidden),
             total_bytes,
             all_files,
             &pages,
@@ -165,6 +170,7 @@ impl Served {
             overlays,
             pages,
             state,
+            state_dir,
             gate,
             is_complete,
             marking,
@@ -209,12 +215,13 @@ impl Served {
     }
 
     /// Turns the directory below the mount into an ordinary data directory. All pages must be durable.
+    ///
+    /// The state remains for as long as the mount, because `resume` needs the server's settings if this process dies.
     fn complete(&self) -> Result<()> {
         let dir = &self.state.trees[0].dir;
         self.overlays[0]
             .end_alias()
             .map_err(io_error("rename the control file in", dir))?;
-        state::remove(self.data_dir())?;
         self.is_complete.store(true, SeqCst);
         self.marking.abort();
         Ok(())
@@ -288,7 +295,7 @@ fn repairs_torn_pages(data_dir: BorrowedFd<'_>) -> bool {
 }
 
 fn extras(
-    (state, state_dir): (&State, OwnedFd),
+    (state, state_dir, hidden): (&State, Arc<OwnedFd>, OwnedFd),
     total_bytes: u64,
     files: Vec<Arc<DeferredFile>>,
     pages: &Arc<Pages>,
@@ -312,13 +319,14 @@ fn extras(
                 pid: Some(std::process::id()),
                 // The reader determines this.
                 is_server_running: false,
+                log: diagnosis::log_tail(&state_dir),
             },
             server: state.server.clone(),
         };
         serde_json::to_vec(&live).unwrap_or_default()
     };
     Extras {
-        hidden: (state::DIR.as_bytes(), state_dir),
+        hidden: (state::DIR.as_bytes(), hidden),
         alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
         status_name: state::STATUS_FILE.as_bytes(),
         status: Box::new(status),
@@ -339,12 +347,19 @@ pub fn serve(dir: &Path, snapshot: &Snapshot, should_stop: impl Fn() -> bool) ->
     let _ = setrlimit(Resource::Nofile, limit);
 
     let served = Served::mount(dir, snapshot)?;
+    diagnosis::set_failure(&served.state_dir, None);
     let outcome = served.run(should_stop);
     // A server with `fsync = off` has not synced its writes, so their page maps are not saved yet.
     let saved = served.overlays[0].sync().map_err(io_error("sync", dir));
-    if outcome.is_err() {
-        // Leave a disconnected mount, by which `launch` finds the server that may still be running.
+    let Err(error) = outcome.and(saved) else {
+        return state::remove_if_fetched(served.data_dir());
+    };
+    let loss = served.last_error().filter(|_| served.pages.has_lost_writes());
+    let cause = loss.unwrap_or_else(|| error.to_string());
+    diagnosis::set_failure(&served.state_dir, Some(cause.as_str()));
+    // A disconnected mount hides the cause. It is left only so that `launch` finds a server that may still be running.
+    if scratch_processes::stop(&served.state.trees[0].dir).is_err() {
         std::mem::forget(served);
     }
-    outcome.and(saved)
+    Err(error)
 }

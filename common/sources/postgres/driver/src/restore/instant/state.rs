@@ -32,7 +32,6 @@ pub(super) const STATE_FILE: &str = "state.json";
 /// The name of a pending state. Versions that do not know it cannot mount the directory.
 pub(super) const PENDING_FILE: &str = "pending.json";
 pub(super) const MAPS_FILE: &str = "pages";
-pub(super) const LOG_FILE: &str = "log";
 /// The file in which the mount reports its progress. It is not stored.
 pub(super) const STATUS_FILE: &str = ".holdfast-status";
 /// The name of the control file in `global` while pages are missing.
@@ -207,7 +206,30 @@ pub(super) fn remove(data_dir: BorrowedFd<'_>) -> Result<()> {
     for (name, _) in files::list(dir.as_fd()).map_err(failed())? {
         files::remove(dir.as_fd(), &name)?;
     }
-    fs::unlinkat(data_dir, DIR, AtFlags::REMOVEDIR).map_err(failed())
+    match fs::unlinkat(data_dir, DIR, AtFlags::REMOVEDIR) {
+        // The background process and a command may both remove it.
+        Err(Errno::NOENT) => Ok(()),
+        outcome => outcome.map_err(failed()),
+    }
+}
+
+/// Removes the state that kept the settings of a server, so that a failed start could be repeated. Has no effect through
+/// the mount, which hides the state.
+pub(crate) fn remove_after_start(path: &Path) {
+    if let Ok(dir) = File::open(path)
+        && let Err(error) = remove_if_fetched(dir.as_fd())
+    {
+        tracing::warn!(%error, "cannot remove the state of an instant restore");
+    }
+}
+
+/// Removes the state unless pages are missing.
+pub(super) fn remove_if_fetched(data_dir: BorrowedFd<'_>) -> Result<()> {
+    let control = format!("global/{CONTROL_NAME}");
+    match fs::statat(data_dir, control.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => remove(data_dir),
+        _ => Ok(()),
+    }
 }
 
 /// Removes any control file and state of an instant restore whose server has never committed.
