@@ -9,7 +9,7 @@ use super::{
     azure,
     credentials::{Credential, sas_query},
     http,
-    progress::Watchdog,
+    progress::{RetryQueue, Watchdog},
     request::{RESPONSE_MAX, Request},
     retry::{self, RetryPolicy},
     s3,
@@ -62,6 +62,7 @@ pub(super) struct Client {
     /// Seconds by which the service's clock is ahead of this host's. The service rejects requests whose date is far
     /// from its own.
     clock_skew: AtomicI64,
+    timed_out_uploads: RetryQueue,
 }
 
 /// Whether all users have access to a file.
@@ -109,6 +110,7 @@ impl Client {
                 http,
                 small_http: None,
                 clock_skew: AtomicI64::new(0),
+                timed_out_uploads: RetryQueue::default(),
             })
         });
         task.await
@@ -221,6 +223,7 @@ impl Client {
             .query
             .retain(|name, id| *name != self.version_parameter() || !id.is_empty());
         let (mut retries, mut timeouts) = (0, 0);
+        let (mut may_queue, mut turn) = (!request.body.is_empty(), None);
         loop {
             let outcome = match self.access.credentials.get().await {
                 Ok(credential) => {
@@ -233,6 +236,9 @@ impl Client {
                 Err(reason) => Err(reason),
             };
             let Some(delay) = self.retry_delay(&request, outcome.as_ref().ok(), retries) else {
+                if turn.is_some() && outcome.as_ref().ok().is_none_or(ServiceResponse::is_transient) {
+                    self.timed_out_uploads.release_all();
+                }
                 return outcome.map_err(|reason| self.error(reason));
             };
             // Warn once, when the quick retries have failed and the slow ones begin.
@@ -245,6 +251,10 @@ impl Client {
                 );
             }
             tokio::time::sleep(delay).await;
+            if may_queue && timeouts > 0 {
+                may_queue = false;
+                turn = self.timed_out_uploads.wait().await;
+            }
             retries += 1;
         }
     }

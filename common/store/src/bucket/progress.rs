@@ -14,7 +14,10 @@ use std::{
     task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::{self, Notify},
+    time::{Instant, timeout_at},
+};
 
 /// Progress is recorded each time the connection accepts this many bytes.
 const FRAME_LEN: usize = 64 * 1024;
@@ -90,6 +93,30 @@ impl Watchdog {
     }
 }
 
+/// Lets the uploads that have timed out continue one at a time. A [`Watchdog`] allows the time that one upload needs,
+/// so uploads that share a slow link would otherwise all time out again.
+#[derive(Default)]
+pub(super) struct RetryQueue {
+    turn: sync::Mutex<()>,
+    released: Notify,
+}
+
+impl RetryQueue {
+    /// Waits for the turn, or returns `None` after [`Self::release_all`].
+    pub async fn wait(&self) -> Option<sync::MutexGuard<'_, ()>> {
+        tokio::select! {
+            biased;
+            () = self.released.notified() => None,
+            turn = self.turn.lock() => Some(turn),
+        }
+    }
+
+    /// Ends all waits, so that the uploads do not sit out an outage one after the other.
+    pub fn release_all(&self) {
+        self.released.notify_waiters();
+    }
+}
+
 struct WatchedBody {
     /// The unsent part of the current piece.
     piece: Bytes,
@@ -131,7 +158,22 @@ impl Body for WatchedBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt as _;
     use std::future::{pending, poll_fn};
+
+    #[test]
+    fn timed_out_uploads_take_turns_until_one_gives_up() {
+        let queue = RetryQueue::default();
+        let first = queue.wait().now_or_never().unwrap();
+        let (mut second, mut third) = (pin!(queue.wait()), pin!(queue.wait()));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert!(third.as_mut().now_or_never().is_none());
+        drop(first);
+        let turn = second.now_or_never().unwrap();
+        assert!(turn.is_some() && third.as_mut().now_or_never().is_none());
+        queue.release_all();
+        assert!(third.now_or_never().unwrap().is_none());
+    }
 
     #[tokio::test]
     async fn a_large_upload_times_out_once_it_stops_progressing() {
