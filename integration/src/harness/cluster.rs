@@ -72,6 +72,8 @@ pub struct Cluster {
     options: Options,
     binaries: Binaries,
     address: String,
+    /// The controller's working directory, if it is not the cluster's.
+    controller_cwd: Option<&'static str>,
     dir: tempfile::TempDir,
 }
 
@@ -90,7 +92,7 @@ impl Cluster {
     }
 
     /// Like `start_with`, for a controller that listens on `port` and that clients reach at `public_port`, such as that
-    /// of a proxy.
+    /// of a proxy. If the ports differ, clients cannot read the store directly, so all data passes through the proxy.
     pub fn start_behind(public_port: u16, port: u16, options: Options) -> Self {
         let address = format!("127.0.0.1:{public_port}");
         let mut cluster = Self::init(Options {
@@ -99,7 +101,14 @@ impl Cluster {
         });
         cluster.move_controller(&format!("127.0.0.1:{port}"));
         // Clients prefer the addresses that a cluster advertises.
-        let config = fs::read_to_string(cluster.controller_config()).unwrap();
+        let mut config = fs::read_to_string(cluster.controller_config()).unwrap();
+        if public_port != port {
+            // This path leads to the store only from the root directory, in which only the controller runs.
+            let store = cluster.store_dir().display().to_string();
+            assert!(config.contains(&store), "{config}");
+            config = config.replace(&store, &format!("/proc/self/cwd{store}"));
+            cluster.controller_cwd = Some("/");
+        }
         let node = format!("[node]\nadvertise = {address:?}\n");
         fs::write(cluster.controller_config(), config.replace("[node]\n", &node)).unwrap();
         cluster.start_controller(None);
@@ -124,6 +133,7 @@ impl Cluster {
             binaries: options.programs.clone().map_or_else(Binaries::find, Binaries::at),
             options,
             address,
+            controller_cwd: None,
             dir,
         };
         fs::create_dir_all(cluster.controller_dir()).unwrap();
@@ -269,6 +279,9 @@ impl Cluster {
         self.controller = None;
         let mut command = self.command(&self.binaries.controller());
         command.args(["run", "--config"]).arg(self.controller_config());
+        if let Some(dir) = self.controller_cwd {
+            command.current_dir(dir);
+        }
         self.controller = Some(Process::start("controller", command, trap));
     }
 
