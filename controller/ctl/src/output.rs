@@ -173,11 +173,20 @@ pub(crate) fn report_as<T: Serialize>(
     format: Format,
     text: impl FnOnce() -> String,
 ) -> Result<()> {
-    report(&match format {
-        Format::Json | Format::Yaml => value(result, format)?,
-        Format::Table | Format::Wide | Format::Name => escape_lines(&text()),
-    });
+    report(&render(result, format, text)?);
     Ok(())
+}
+
+/// Like [`report_as`], for requested data; see [`print`].
+pub(crate) fn print_as<T: Serialize>(data: &T, format: Format, text: impl FnOnce() -> String) -> Result<()> {
+    print(&render(data, format, text)?)
+}
+
+fn render<T: Serialize>(data: &T, format: Format, text: impl FnOnce() -> String) -> Result<String> {
+    match format {
+        Format::Json | Format::Yaml => value(data, format),
+        Format::Table | Format::Wide | Format::Name => Ok(escape_lines(&text())),
+    }
 }
 
 /// Prints requested data. A write error fails the command, except for a broken pipe, which means that the reader needs

@@ -152,7 +152,7 @@ fn report_changes(changes: &[Change], retention: Option<RetentionPreview>, forma
         _ => change.diff.clone(),
     };
     let list = ListWithRetention { list, retention };
-    output::report_as(&list, format, || changes.iter().map(text).collect())?;
+    output::print_as(&list, format, || changes.iter().map(text).collect())?;
     if let Some(retention) = &list.retention {
         retention.announce();
     }

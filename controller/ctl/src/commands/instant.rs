@@ -41,7 +41,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
     match command {
         InstantCommand::Status { dir, output } => {
             let status = instant::status(&dir)?;
-            output::report_as(&status, output.output, || format!("{status}\n"))?;
+            output::print_as(&status, output.output, || format!("{status}\n"))?;
             status.check(&dir, PROGRAM).map_err(Fault::from)
         }
         InstantCommand::Finish { dir } => {

@@ -252,6 +252,12 @@ fn snapshots_are_compared_and_patterns_restored() {
             .into()
     );
     assert!(cluster.ctl(["diff", &a, &a]).ok().text().starts_with("CHANGE"));
+    for options in [&[][..], &["-o", "json"], &["--sizes"]] {
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let mut diff = cluster.command(&cluster.binaries().ctl());
+        diff.args(["diff", &a, &b]).args(options).stdout(full);
+        assert_eq!(diff.output().unwrap().status.code(), Some(1), "{options:?}");
+    }
 
     let to = cluster.dir().join("pattern");
     let _ = cluster

@@ -164,7 +164,7 @@ pub(crate) async fn run(
     let after = opener.open(&resolve(after).await?).await?;
     if only_sizes {
         let found = growth::measure(&before, &after).await?;
-        output::report(&output::rows(&found.largest, format)?);
+        output::print(&output::rows(&found.largest, format)?)?;
         message!("Total growth: {}", growth::signed(found.total));
         return verdict(found.differences);
     }
@@ -187,7 +187,7 @@ pub(crate) async fn run(
             output::print(&format!("{} {}{changed}\n{}", row.change, row.path, row.text))?;
         }
     } else {
-        output::report(&output::rows(&rows, format)?);
+        output::print(&output::rows(&rows, format)?)?;
     }
     let hides_secrets = text_options.is_some_and(|options| !options.show_secrets) && format != Format::Name;
     if hides_secrets && rows.iter().any(|row| row.text.contains(secrets::HIDDEN)) {

@@ -91,7 +91,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &RecoverHostArgs) -> Result<()>
     let mut hosts = Hosts::read(cluster, &survey).await?;
     let preview = survey.describe(hosts.old.as_ref().map_or(0, |agent| agent.last_seen_at));
     if args.dry_run {
-        output::report_as(&survey, format, || format!("{preview}\n"))?;
+        output::print_as(&survey, format, || format!("{preview}\n"))?;
         if hosts.is_new_connected() {
             check(cluster, args, at, &survey, &plan, &hosts).await?;
         } else {
