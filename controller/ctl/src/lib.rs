@@ -19,6 +19,7 @@ mod recovery;
 mod report;
 mod rows;
 mod selector;
+mod signals;
 
 pub use holdfast_client::address;
 

@@ -1,9 +1,11 @@
 //! The `BlobSource` trait, through which a restore fetches blobs from controllers or directly from a store.
 
 mod grpc;
+mod interruption;
 mod store;
 
 pub use grpc::GrpcSource;
+pub use interruption::interrupt_fetches;
 pub(crate) use store::Candidate;
 pub use store::StoreSource;
 

@@ -26,6 +26,8 @@ struct MockController {
     /// The number of initial calls that fail as unavailable.
     unavailable_calls: u32,
     ends_early: bool,
+    /// The number of messages after which each longer answer breaks.
+    breaks_after: Option<usize>,
     one_too_many: bool,
     ignores_avoid: bool,
     /// The controller's store. A client that reads it directly receives locations instead of blobs.
@@ -77,7 +79,7 @@ impl server::DataService for MockController {
         if self.one_too_many {
             blobs.push(v1::FetchedBlob::default());
         }
-        let pieces: Vec<_> = blobs
+        let mut pieces: Vec<_> = blobs
             .chunks(7)
             .map(|blobs| {
                 Ok(v1::FetchResponse {
@@ -86,6 +88,10 @@ impl server::DataService for MockController {
                 })
             })
             .collect();
+        if let Some(count) = self.breaks_after.filter(|count| *count < pieces.len()) {
+            pieces.truncate(count);
+            pieces.push(Err(Status::unavailable("the link was cut")));
+        }
         Ok(Response::new(Box::pin(futures::stream::iter(pieces))))
     }
 
@@ -304,6 +310,25 @@ async fn bad_copies_are_avoided_and_named() {
             );
             assert!(controller.calls.load(Ordering::SeqCst) < 15);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_broken_answer_is_continued() {
+    let mut repo = Repo::new();
+    let ids: Vec<ChunkId> = (0..30_u32).map(|n| repo.chunk(&n.to_le_bytes()).id).collect();
+    repo.root(SnapshotId([3; 16]), &[]);
+    let mut controller = MockController::of(&repo);
+    controller.breaks_after = Some(1);
+    let (controller, source) = controller.serve().await;
+    let found = source
+        .within(std::time::Duration::ZERO)
+        .fetch(&ids)
+        .await
+        .unwrap();
+    assert_eq!(found.len(), ids.len());
+    for (id, blob) in ids.iter().zip(found) {
+        assert_eq!(blob.unwrap().0, controller.blobs[id][0].1);
     }
 }
 

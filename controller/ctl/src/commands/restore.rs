@@ -38,7 +38,7 @@ use holdfast_job::gap::Cause;
 use holdfast_net::trace::in_phase;
 use holdfast_restore::{RestoreOptions, Snapshot};
 use report::{Removals, finish};
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 /// A validated restore of one snapshot.
 pub(crate) struct Planned {
@@ -275,7 +275,7 @@ pub(super) async fn restore_locally(
                 ticker = Ticker::start("restore", Arc::clone(&progress));
             }
             // Workers finish their current items. Each file is then complete, absent, or resumable with `--in-place`.
-            _ = tokio::signal::ctrl_c() => cancel.store(true, Ordering::Relaxed),
+            () = crate::signals::stop_requested() => crate::signals::interrupt(&cancel),
         }
     };
     ticker.stop().await;

@@ -39,7 +39,6 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Interval between checks for a signal while the question is open.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,7 +64,9 @@ enum Kind {
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &UndoArgs) -> Result<()> {
-    let preparing = prepare_with(cluster, args, cancel_on_signals);
+    let preparing = prepare_with(cluster, args, |args| {
+        crate::signals::cancel_on_signals(&args.cancel)
+    });
     let prepared = in_phase("prepare", &args.source, preparing).await?;
     let format = args.output.output;
     let mut commits = args.yes && !args.dry_run;
@@ -303,25 +304,6 @@ fn conflicts_path(args: &UndoArgs) -> Result<Option<PathBuf>> {
     std::path::absolute(path)
         .map(Some)
         .map_err(io("resolve the file for the conflicts"))
-}
-
-/// Makes signals set the cancellation flag, so that the scratch server and its files are still removed.
-fn cancel_on_signals(args: &UndoArgs) -> Result<()> {
-    for kind in [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-    ] {
-        let (mut signal, cancel) = (
-            signal(kind).map_err(io("handle signals"))?,
-            Arc::clone(&args.cancel),
-        );
-        tokio::spawn(async move {
-            signal.recv().await;
-            cancel.store(true, Relaxed);
-        });
-    }
-    Ok(())
 }
 
 async fn confirm(args: &UndoArgs) -> bool {

@@ -4,11 +4,11 @@
 //! Direct reads are safe, because every blob is verified when it is opened. They avoid two sockets and their
 //! encryption, which cost as much as decompression.
 
-use super::{BlobSource, Fetched};
+use super::{BlobSource, Fetched, interruption::unless_interrupted};
 use crate::{RestoreError, Result, bounds::CALLS_IN_FLIGHT};
 use async_trait::async_trait;
 use bytes::{BufMut as _, Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{
     ChunkId, Fault, PackId, SnapshotId, VaultId,
     limits::{IDS_PER_QUERY, INTERRUPTION_MAX, MESSAGE_MAX},
@@ -168,12 +168,12 @@ impl GrpcSource {
         // The limit counts from the first failure, so that a slow call is also retried.
         let mut backoff = None;
         loop {
-            match call().await {
+            match unless_interrupted(call()).await {
                 Err(RestoreError::Fetch(fault)) => {
                     self.record_failure(&fault);
                     let backoff = backoff
                         .get_or_insert_with(|| Backoff::within(self.outage_max).at_most(RETRY_DELAY_MAX));
-                    if !backoff.retry_after(&fault).await {
+                    if !unless_interrupted(backoff.retry_after(&fault).map(Ok)).await? {
                         return Err(RestoreError::Fetch(fault));
                     }
                     tracing::warn!(error = %fault, "a fetch failed; retrying");
@@ -290,15 +290,23 @@ impl GrpcSource {
         let mut wants_locations = request.only_stored || !request.read_here.is_empty();
         let mut signed = SignedReads::default();
         let fetch_error = |status: tonic::Status| RestoreError::Fetch(from_status(&status));
-        let mut stream = self
-            .client()
-            .fetch(request)
-            .await
-            .map_err(fetch_error)?
-            .into_inner();
+        let fetch_from = |first: usize| {
+            let (mut client, mut request) = (self.client(), request.clone());
+            request.ids = request.ids.slice(first * ChunkId::LEN..);
+            async move { client.fetch(request).await.map_err(fetch_error) }
+        };
+        let mut first = 0;
+        let mut stream = fetch_from(first).await?.into_inner();
         let mut answers = Vec::with_capacity(count);
         let mut remaining = bytes_max;
-        while let Some(message) = stream.message().await.map_err(fetch_error)? {
+        while let Some(message) = stream.message().await.transpose() {
+            // A stream that breaks after it has made progress is continued, so that a batch can outlast a connection.
+            if message.is_err() && first < answers.len() && answers.len() < count && signed.urls.is_empty() {
+                first = answers.len();
+                stream = fetch_from(first).await?.into_inner();
+                continue;
+            }
+            let message = message.map_err(fetch_error)?;
             if message.blobs.len() > count - answers.len() {
                 return Err(RestoreError::Protocol("more blobs than ids"));
             }

@@ -33,9 +33,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
-use tokio::signal::unix::{SignalKind, signal};
 
 /// The options that `restore` and `recover` share.
 pub(in super::super) struct Request<'a> {
@@ -435,20 +434,10 @@ impl KindRestore {
         let (options, format) = (self.options(), self.format);
         confirm::announce(&self.resolved, &self.files, format).await?;
         *self.printed.lock() = Some(Vec::new());
-        let cancel = Arc::clone(&options.cancel);
-        let mut terminate = signal(SignalKind::terminate()).map_err(io("handle SIGTERM"))?;
-        let mut hangup = signal(SignalKind::hangup()).map_err(io("handle SIGHUP"))?;
-        let ticker = Ticker::start("restore", Arc::clone(&options.progress));
-        let mut restoring = std::pin::pin!(self.run(options));
         // After a signal, the restorer still has to stop its temporary server.
-        let outcome = loop {
-            tokio::select! {
-                outcome = &mut restoring => break outcome,
-                _ = tokio::signal::ctrl_c() => cancel.store(true, Ordering::Relaxed),
-                _ = hangup.recv() => cancel.store(true, Ordering::Relaxed),
-                _ = terminate.recv() => cancel.store(true, Ordering::Relaxed),
-            }
-        };
+        crate::signals::cancel_on_signals(&options.cancel)?;
+        let ticker = Ticker::start("restore", Arc::clone(&options.progress));
+        let outcome = self.run(options).await;
         ticker.stop().await;
         for note in self.aside.notes() {
             message!("note: {note}");

@@ -125,6 +125,6 @@ async fn ask(question: &str, args: &FileOptions) -> bool {
 
     tokio::select! {
         answer = prompt::confirm(question) => answer,
-        _ = tokio::signal::ctrl_c() => false,
+        () = crate::signals::stop_requested() => false,
     }
 }

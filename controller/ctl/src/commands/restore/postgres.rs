@@ -95,7 +95,7 @@ pub(crate) async fn start_and_wait(
     tokio::pin!(starting);
     let started = tokio::select! {
         started = &mut starting => started,
-        _ = tokio::signal::ctrl_c() => {
+        () = crate::signals::stop_requested() => {
             stop.store(true, Ordering::Relaxed);
             starting.await
         }
