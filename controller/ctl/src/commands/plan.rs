@@ -119,7 +119,7 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
                 )
                 .await
             } else {
-                summary::print(&report, output.output)
+                output::print(&summary::render(&report, output.output)?)
             }
         }
     }

@@ -12,12 +12,18 @@ use holdfast_job::stored;
 use holdfast_recovery::{Finding, Phase, RunKind, RunState, StepState};
 use std::collections::BTreeSet;
 
+/// Prints the report as the result of an action.
 pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
+    output::report(&render(report, format)?);
+    Ok(())
+}
+
+pub(super) fn render(report: &RunReport, format: Format) -> Result<String> {
     let suspicions = report.findings.iter().filter(|finding| finding.is_suspicion());
     let suspicions: String = suspicions
         .map(|finding| escape(&finding_line(finding)) + "\n")
         .collect();
-    let text = match format {
+    Ok(match format {
         Format::Json | Format::Yaml => output::value(report, format)?,
         Format::Name => format!("{}\n", report.id),
         Format::Table | Format::Wide if report.kind == RunKind::Check => suspicions + &summary_text(report),
@@ -30,9 +36,7 @@ pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
                 summary_text(report)
             )
         }
-    };
-    output::report(&text);
-    Ok(())
+    })
 }
 
 /// Converts the state of a run into the result of the command that waited for it. `Findings` exits with 4, and `Io`
