@@ -302,7 +302,7 @@ impl io::Write for AwaitsRequests {
             if self.0.requests.load(Relaxed) >= self.1 {
                 return Ok(bytes.len());
             }
-            thread::sleep(Duration::from_millis(10));
+            thread::park_timeout(Duration::from_millis(10));
         }
         Err(io::Error::other("the later regions were not requested"))
     }
