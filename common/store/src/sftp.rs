@@ -99,6 +99,12 @@ impl SftpStore {
         ))
     }
 
+    /// Makes the next handle log in, instead of sharing an earlier login. A test of credentials starts with this,
+    /// because the server may no longer accept the key.
+    pub fn forget_logins() {
+        logins::forget();
+    }
+
     /// Opens the store at `sftp://USER@HOST[:PORT]/PATH`.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Maximum age of a login that is shared. An older one does not show that the server still accepts the key.
+/// Maximum age of a login that is shared.
 const AGE_MAX: Duration = Duration::from_secs(10);
 /// How long a session stays open after its handle is dropped.
 const LINGER: Duration = Duration::from_secs(1);
@@ -53,6 +53,11 @@ fn find(digest: &[u8]) -> Option<Arc<Session>> {
     matching
         .filter_map(|login| login.session.upgrade())
         .find(|session| session.is_open())
+}
+
+/// Ends the sharing of all logins so far. Handles keep the sessions that they already use.
+pub(super) fn forget() {
+    RECENT.lock().clear();
 }
 
 /// Keeps a session open for a moment, so that the next handle can use it.

@@ -20,7 +20,7 @@ use holdfast_core::{StoreId, count_of};
 use holdfast_job::stored;
 use holdfast_policy::StoreDocument;
 use holdfast_store::{
-    Area, BucketStore, ObjectKind, Owner, Store, StoreKind,
+    Area, BucketStore, ObjectKind, Owner, SftpStore, Store, StoreKind,
     admission::{Finding, Report},
 };
 use std::{path::PathBuf, sync::Arc};
@@ -71,6 +71,7 @@ impl Candidate<'_> {
 impl StoreSet {
     /// Tests a location for its role, and creates the store there if it is new.
     pub(crate) async fn admit(&self, candidate: &Candidate<'_>) -> Result<Admitted> {
+        SftpStore::forget_logins();
         // A store's errors are reported as invalid input, so that the client shows them at once and does not retry.
         Box::pin(self.run_admission(candidate))
             .await

@@ -118,6 +118,11 @@ async fn sftp_shares_a_recent_login_only_for_the_same_keys() {
     assert!(error_text(open("other", "client").await).contains("not the pinned one"));
     assert!(error_text(open("host", "other").await).contains("authorized_keys"));
 
+    // A test of credentials notices that the key was revoked, although its sessions are still open.
+    fs::write(server.path("client.pub"), "").unwrap();
+    SftpStore::forget_logins();
+    assert!(error_text(open("host", "client").await).contains("authorized_keys"));
+
     // Each store creates its own directories.
     for store in [first, second] {
         put_packs(&store, 2).await;
@@ -289,6 +294,12 @@ fn an_ssh_server_holds_a_copy_that_restores_alone() {
             .contains("not the pinned one")
     );
     let _ = with_keys(cluster, &[&add[..], &["--dry-run"]].concat(), "host").ok();
+    // The login of the dry run does not vouch for a key that has been revoked since.
+    let authorized = fs::read(server.path("client.pub")).unwrap();
+    fs::write(server.path("client.pub"), "").unwrap();
+    let refused = with_keys(cluster, &add, "host").stderr;
+    assert!(refused.contains("authorized_keys"), "{refused}");
+    fs::write(server.path("client.pub"), authorized).unwrap();
     assert!(!copy.exists());
     let _ = with_keys(cluster, &add, "host").ok();
     // Credentials that fail the test do not replace the stored ones.
