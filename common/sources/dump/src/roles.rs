@@ -65,8 +65,11 @@ impl Creation<'_> {
     /// # Errors
     /// `Denied`, without a change, if the client's role cannot create the roles or act as one of the owners.
     pub fn run(&self, client: &Client, is_dry_run: bool) -> Result<Vec<String>> {
-        let is_superuser: bool = client.query("SELECT to_json(current_setting('is_superuser')::bool)")?;
-        let unavailable = unavailable_owners(client)?;
+        let Authority {
+            is_superuser,
+            foreign,
+            unavailable,
+        } = Authority::of(client)?;
         let is_replaced = |owner: &&String| is_internal_role(owner) || unavailable.contains(*owner);
         let (replaced, owners): (Vec<_>, Vec<_>) = self
             .owners
@@ -81,10 +84,6 @@ impl Creation<'_> {
                 sql::list(replaced.iter().map(|owner| format!("{owner:?}")))
             )
         });
-        let foreign: BTreeSet<String> = client.query(&format!(
-            "SELECT to_json(ARRAY(SELECT rolname FROM pg_roles WHERE NOT {}))",
-            acts_as_role(client.major)
-        ))?;
         let joined: Vec<_> = owners
             .iter()
             .filter(|owner| self.missing.contains(**owner) || foreign.contains(**owner))
@@ -171,16 +170,38 @@ impl Creation<'_> {
     }
 }
 
+/// The current role's authority over the other roles of the server.
+struct Authority {
+    is_superuser: bool,
+    /// The roles that it cannot act as.
+    foreign: BTreeSet<String>,
+    /// The result of [`unavailable_owners`].
+    unavailable: BTreeSet<String>,
+}
+
+impl Authority {
+    fn of(client: &Client) -> Result<Self> {
+        let (is_superuser, foreign): (bool, Vec<(String, bool)>) = client.query(&format!(
+            "SELECT json_build_array(current_setting('is_superuser')::bool,
+                ARRAY(SELECT json_build_array(rolname, rolsuper) FROM pg_roles WHERE NOT {}))",
+            acts_as_role(client.major)
+        ))?;
+        let unavailable = foreign
+            .iter()
+            .filter(|(name, is_superuser)| *is_superuser || is_internal_role(name))
+            .map(|(name, _)| name.clone())
+            .collect();
+        Ok(Self {
+            is_superuser,
+            foreign: foreign.into_iter().map(|(name, _)| name).collect(),
+            unavailable,
+        })
+    }
+}
+
 /// The roles of the server to which the current role can never give an object: superusers, and the roles of a service.
 pub(crate) fn unavailable_owners(client: &Client) -> Result<BTreeSet<String>> {
-    let foreign: Vec<(String, bool)> = client.query(&format!(
-        "SELECT to_json(ARRAY(SELECT json_build_array(rolname, rolsuper) FROM pg_roles WHERE NOT {}))",
-        acts_as_role(client.major)
-    ))?;
-    let unavailable = foreign
-        .into_iter()
-        .filter(|(name, is_superuser)| *is_superuser || is_internal_role(name));
-    Ok(unavailable.map(|(name, _)| name).collect())
+    Ok(Authority::of(client)?.unavailable)
 }
 
 /// The condition that the current role can give objects to a role in `pg_roles`, and then manage them.
