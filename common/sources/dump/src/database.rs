@@ -56,6 +56,9 @@ pub struct Restored {
     pub skipped_extension: Option<DumpError>,
 }
 
+/// The script that `pg_restore` prints for the [`DATABASE_ENTRIES`].
+struct Definition(Vec<u8>);
+
 /// An archive file and how to load it.
 pub struct Archive<'a> {
     /// The target server.
@@ -93,7 +96,7 @@ impl Archive<'_> {
         let needs_final_name = !replace && self.is_cron_database(name, &entries)?;
 
         // Phase 1: create the database and load all rows. A failure drops the database.
-        let loaded = self.create(&current_name).and_then(|()| {
+        let loaded = self.create(&current_name).and_then(|definition| {
             if needs_final_name {
                 // Rename the database now, because `pg_cron` needs its final name. The connection limit keeps the
                 // application out, and does not apply to the superuser that `pg_cron` requires.
@@ -103,9 +106,9 @@ impl Archive<'_> {
                 name.clone_into(&mut current_name);
             }
             let client = self.loading_client(&current_name)?;
-            Ok((self.load_tables(&client, &entries)?, client))
+            Ok((self.load_tables(&client, &entries)?, client, definition))
         });
-        let (mut failures, client) =
+        let (mut failures, client, definition) =
             loaded.map_err(|error| self.discard(&current_name, self.advise_no_owner(error)))?;
 
         // Phase 2: load the remaining objects and give the database its final name. A failure keeps the database.
@@ -128,7 +131,7 @@ impl Archive<'_> {
                 } else {
                     failures.extend(self.load_cron_jobs(&writable, &entries)?);
                 }
-                failures.extend(self.set_properties(&current_name)?);
+                failures.extend(self.set_properties(&definition, &current_name)?);
                 if needs_final_name {
                     Ok(())
                 } else {
@@ -283,18 +286,23 @@ impl Archive<'_> {
     }
 
     /// Creates an empty database with the original's encoding, locale, owner and privileges.
-    fn create(&self, name: &str) -> Result<()> {
-        let script = self.database_statements(name, true)?.concat();
+    fn create(&self, name: &str) -> Result<Definition> {
+        let definition = self.definition()?;
+        let unavailable = roles::unavailable_owners(self.client)?;
+        let has_unavailable_owner = |statement: &Statement<'_>| matches!(statement[..], [.., b"OWNER", b"TO", owner] if unavailable.contains(&sql::unquote(owner)));
+        let lines = self.script_lines(&definition, name, |statement| {
+            runs_before_load(statement) && !has_unavailable_owner(statement)
+        });
         self.writable_client(&self.client.database)
-            .execute(&script)
-            .map(drop)
+            .execute(&lines.concat())?;
+        Ok(definition)
     }
 
     /// Applies the database's settings and other properties, which were deferred because they could disturb the load.
     /// Returns those that failed.
-    fn set_properties(&self, name: &str) -> Result<Vec<Failure>> {
+    fn set_properties(&self, definition: &Definition, name: &str) -> Result<Vec<Failure>> {
         let (admin, mut failures) = (self.admin_client(name), Vec::new());
-        for statement in self.database_statements(name, false)? {
+        for statement in self.script_lines(definition, name, |statement| !runs_before_load(statement)) {
             if let Err(error) = admin.execute(&statement) {
                 let error = error.unless_cancelled()?.context("a property of the database");
                 failures.push(Failure::new(String::new(), error));
@@ -303,9 +311,7 @@ impl Archive<'_> {
         Ok(failures)
     }
 
-    /// The script lines that define the database. With `before_load`, returns those that create it and set its owner
-    /// and privileges; otherwise the remaining ones.
-    fn database_statements(&self, name: &str, before_load: bool) -> Result<Vec<String>> {
+    fn definition(&self) -> Result<Definition> {
         let entries = self.entries(&["--create"])?;
         let entries: Vec<_> = entries
             .iter()
@@ -316,21 +322,23 @@ impl Archive<'_> {
             .command
             .args(["--create", "--use-list=/dev/stdin", "--file=-"]);
         let script = process.output(contents::list(&entries).as_bytes(), Some(QUERY_TIMEOUT))?;
+        Ok(Definition(script))
+    }
+
+    /// The script lines that apply the wanted statements of `definition` to the database `name`.
+    fn script_lines(
+        &self,
+        definition: &Definition,
+        name: &str,
+        is_wanted: impl Fn(&Statement<'_>) -> bool,
+    ) -> Vec<String> {
         let name = identifier(name);
-        let runs_before_load = |statement: &Statement<'_>| {
-            ["CREATE", "OWNER", "GRANT", "REVOKE"]
-                .iter()
-                .any(|keyword| position(statement, keyword).is_some())
-        };
-        let unavailable = roles::unavailable_owners(self.client)?;
-        let has_unavailable_owner = |statement: &Statement<'_>| matches!(statement[..], [.., b"OWNER", b"TO", owner] if unavailable.contains(&sql::unquote(owner)));
-        Ok(sql::split(&script)
+        sql::split(&definition.0)
             .into_iter()
-            .filter(|statement| !has_unavailable_owner(statement))
             .filter_map(|statement| self.retarget(statement, &name))
-            .filter(|statement| runs_before_load(statement) == before_load)
+            .filter(is_wanted)
             .map(|statement| sql::verbatim(&statement.join(&b' '), &self.source.encoding))
-            .collect())
+            .collect()
     }
 
     /// Rewrites a statement to refer to the database `name`; `None` if the statement is to be skipped.
@@ -405,6 +413,13 @@ impl Archive<'_> {
             },
         )
     }
+}
+
+/// Whether a statement of a [`Definition`] creates the database, or sets its owner or privileges.
+fn runs_before_load(statement: &Statement<'_>) -> bool {
+    ["CREATE", "OWNER", "GRANT", "REVOKE"]
+        .iter()
+        .any(|keyword| position(statement, keyword).is_some())
 }
 
 fn rename(from: &str, to: &str) -> String {

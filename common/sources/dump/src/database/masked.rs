@@ -2,7 +2,7 @@
 //! previous copy.
 
 use super::{
-    Archive, check_stream,
+    Archive, Definition, check_stream,
     contents::Entry,
     rewrite::{BUFFER_LEN, Contents, integer},
 };
@@ -224,11 +224,11 @@ impl Archive<'_> {
     /// On a scratch server, creates the database `name` with the definitions and sequence values, but without rows.
     /// Also returns notes on the objects that were skipped.
     pub fn load_definitions(&self, name: &str) -> Result<(Client, Vec<String>)> {
-        let (client, entries) =
+        let (client, entries, definition) =
             self.create_without(name, &[TABLE_DATA, "BLOBS", "MATERIALIZED VIEW DATA"])?;
         let mut failures = self.load_tables(&client, &entries)?;
         self.load_post_data(&client, &entries, &mut failures)?;
-        failures.extend(self.set_properties(name)?);
+        failures.extend(self.set_properties(&definition, name)?);
         // `pg_dump` has the target compute only those materialized views that have data.
         client.execute("UPDATE pg_class SET relispopulated = true WHERE relkind = 'm';")?;
         Ok((client, failure::notes(&failures)))
@@ -236,17 +236,17 @@ impl Archive<'_> {
 
     /// On a scratch server, creates the database `name` with the tables and their rows, but without indexes.
     pub fn load_unindexed_rows(&self, name: &str) -> Result<Client> {
-        let (client, entries) = self.create_without(name, &["BLOBS"])?;
+        let (client, entries, _) = self.create_without(name, &["BLOBS"])?;
         self.load_tables(&client, &entries)?;
         Ok(client)
     }
 
-    /// Creates an empty database, and returns a client for it and the entries that are not of these kinds.
-    fn create_without(&self, name: &str, kinds: &[&str]) -> Result<(Client, Vec<Entry>)> {
-        self.create(name)?;
+    /// Creates an empty database, and returns a client for it, the entries that are not of these kinds, and its definition.
+    fn create_without(&self, name: &str, kinds: &[&str]) -> Result<(Client, Vec<Entry>, Definition)> {
+        let definition = self.create(name)?;
         let mut entries = self.entries(&[])?;
         entries.retain(|entry| !entry.is_any(kinds));
-        Ok((self.loading_client(name)?, entries))
+        Ok((self.loading_client(name)?, entries, definition))
     }
 
     /// Loads a masked archive, and makes it the database `name` once it is complete. The previous copy and the
@@ -282,13 +282,13 @@ impl Archive<'_> {
     }
 
     fn load_completely(&self, name: &str) -> Result<Vec<String>> {
-        let (client, entries) = self.create_without(name, &[])?;
+        let (client, entries, definition) = self.create_without(name, &[])?;
         let mut failures = self.load_tables(&client, &entries)?;
         self.load_post_data(&client, &entries, &mut failures)?;
         if let Some(refresh) = failures.iter().find(|failure| failure.is_refresh()) {
             return Err(refresh.to_error());
         }
-        failures.extend(self.set_properties(name)?);
+        failures.extend(self.set_properties(&definition, name)?);
         client.execute(&format!("COMMENT ON DATABASE {name} IS {};", literal(MARK)))?;
         Ok(failure::notes(&failures))
     }
