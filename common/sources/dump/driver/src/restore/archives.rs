@@ -26,6 +26,8 @@ use std::{
 
 /// The name of the archive with some tables' definitions in a job's directory.
 const EXCERPT_NAME: &str = "excerpt.dump";
+/// The tablespaces that every server has.
+const BUILT_IN_TABLESPACES: [&str; 2] = ["pg_default", "pg_global"];
 
 pub(crate) struct Dump {
     pub manifest: Manifest,
@@ -125,12 +127,15 @@ impl Dump {
 
     /// Whether the server has all tablespaces of the source.
     pub fn has_tablespaces(&self, client: &Client) -> Result<bool> {
-        let existing: Vec<String> = client.query("SELECT json_agg(spcname) FROM pg_tablespace")?;
-        Ok(self
-            .manifest
-            .tablespaces
+        let needed = &self.manifest.tablespaces;
+        if needed
             .iter()
-            .all(|name| existing.contains(name)))
+            .all(|name| BUILT_IN_TABLESPACES.contains(&name.as_str()))
+        {
+            return Ok(true);
+        }
+        let existing: Vec<String> = client.query("SELECT json_agg(spcname) FROM pg_tablespace")?;
+        Ok(needed.iter().all(|name| existing.contains(name)))
     }
 
     /// Downloads and verifies the archive of `source`, runs `work` on it and removes it. The archive is stored in a
