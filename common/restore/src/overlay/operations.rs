@@ -42,8 +42,8 @@ type ArrivalOf = Box<dyn Fn(&[u8]) -> Arrival + Send + Sync>;
 
 /// The differences between the mounted view and the directory below it.
 pub struct Extras {
-    /// The name and the handle of a top-level directory that the mount hides.
-    pub hidden: (&'static [u8], OwnedFd),
+    /// The possible names and the handle of a top-level directory that the mount hides.
+    pub hidden: (&'static [&'static str], OwnedFd),
     /// A path that the mount shows, and the name that this file has in the same directory below the mount.
     pub alias: (&'static [u8], &'static [u8]),
     /// The top-level name of a read-only file that is not listed, and the function that generates its content.
@@ -155,7 +155,9 @@ impl Overlay {
     fn is_hidden(&self, path: &[u8]) -> bool {
         self.extras.as_ref().is_some_and(|extras| {
             let (shown, stored) = extras.alias;
-            path == extras.hidden.0 || path == extras.status_name || split(path) == (split(shown).0, stored)
+            extras.hidden.0.iter().any(|name| name.as_bytes() == path)
+                || path == extras.status_name
+                || split(path) == (split(shown).0, stored)
         })
     }
 

@@ -28,6 +28,9 @@ use std::{
 const IS_BALANCED: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = ALL (ARRAY[
     (SELECT sum(bbalance) FROM pgbench_branches), (SELECT coalesce(sum(delta), 0) FROM pgbench_history)])";
 
+/// The directory with the state of a restore that has fetched everything.
+const FETCHED_STATE: &str = "pgsql_tmp.holdfast-instant";
+
 struct Fixture {
     members: Option<Members>,
     archiving: Archiving,
@@ -137,10 +140,8 @@ impl Restored {
         let (server, dir) = (&self.server, self.server.data());
         assert!(!is_mounted(dir));
         let is_leftover = |path: &PathBuf| {
-            path.file_name()
-                .unwrap()
-                .to_string_lossy()
-                .starts_with(".holdfast")
+            let name = path.file_name().unwrap().to_string_lossy();
+            name.starts_with(".holdfast") || name == FETCHED_STATE
         };
         assert!(!entries(dir).iter().any(is_leftover));
         assert_eq!(server.query(IS_BALANCED), "t");
@@ -350,7 +351,7 @@ fn shutdown_ends_the_mount(fixture: &Fixture, command: &[&str], dir: &Path) {
     });
     let _ = tool("pg_ctl", &["stop", "--mode=fast"], dir).ok();
     wait::until("the unmount", || {
-        (!is_mounted(dir) && !dir.join(".holdfast-instant").exists()).then_some(())
+        (!is_mounted(dir) && !dir.join(FETCHED_STATE).exists()).then_some(())
     });
     let _ = tool("pg_checksums", &["--check"], dir).ok();
     assert_reports(

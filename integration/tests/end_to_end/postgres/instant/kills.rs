@@ -275,6 +275,47 @@ fn a_power_cut_before_the_first_checkpoint_keeps_the_target_and_new_commits() {
 }
 
 #[test]
+fn a_server_that_a_service_starts_after_a_power_cut_can_be_backed_up() {
+    let fixture = Fixture::start(false);
+    let archiving = &fixture.archiving;
+    let _ = archiving.cluster.backup(SOURCE).ok();
+    let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
+    let dir = disk.point.join("pg");
+    fixture.set_paused(false);
+    let restored = fixture.restore(&dir, &["restore", SOURCE, "--immediate"]);
+    wait_until_fetched(&restored);
+    let commits = run_with_fault(Fault::Power, &restored, &disk, || {});
+
+    let (server, log) = (&restored.server, dir.join("log"));
+    let options = format!("{} -c wal_level=replica -c max_wal_senders=4", server.options());
+    let start = [
+        "start",
+        "--wait",
+        "--options",
+        &options,
+        "--log",
+        log.to_str().unwrap(),
+    ];
+    let _ = super::tool("pg_ctl", &start, &dir).ok();
+    assert!(dir.join(super::FETCHED_STATE).exists());
+    let copy = archiving.path("base-backup");
+    Server::make_dir(&copy);
+    let mut backup = server.client("pg_basebackup");
+    backup
+        .args(["--checkpoint=fast", "--no-sync", "--pgdata"])
+        .arg(&copy);
+    let _ = Output::of(backup).ok();
+
+    // Neither command disturbs the server, and the second removes the state.
+    let postmaster = postmaster_pid(&dir);
+    let _ = restored.instant("finish", &[]).ok();
+    let _ = restored.instant("stop", &[]).ok();
+    assert_eq!(postmaster_pid(&dir), postmaster);
+    assert!(server.number(HISTORY_ROWS) >= commits);
+    restored.assert_ordinary();
+}
+
+#[test]
 fn a_full_disk_stops_the_server_and_loses_no_commit() {
     let fixture = Fixture::start(false);
     let archiving = &fixture.archiving;

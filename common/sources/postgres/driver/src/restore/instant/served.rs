@@ -219,6 +219,8 @@ impl Served {
     /// The state remains for as long as the mount, because `resume` needs the server's settings if this process dies.
     fn complete(&self) -> Result<()> {
         let dir = &self.state.trees[0].dir;
+        // This comes first, because a server can start without the mount once the control file has its name.
+        state::mark_fetched(self.data_dir())?;
         self.overlays[0]
             .end_alias()
             .map_err(io_error("rename the control file in", dir))?;
@@ -326,7 +328,7 @@ fn extras(
         serde_json::to_vec(&live).unwrap_or_default()
     };
     Extras {
-        hidden: (state::DIR.as_bytes(), hidden),
+        hidden: (state::DIR_NAMES, hidden),
         alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
         status_name: state::STATUS_FILE.as_bytes(),
         status: Box::new(status),

@@ -28,6 +28,11 @@ use std::{
 
 /// The directory with the state, the page maps and the log of the background process.
 pub(super) const DIR: &str = ".holdfast-instant";
+/// Its name once everything is fetched. After a power cut it can remain beside a running server, which may not read it.
+/// Backups skip names with this prefix.
+pub(crate) const FETCHED_DIR: &str = "pgsql_tmp.holdfast-instant";
+/// Both names, in an order in which a directory that is renamed meanwhile is still found.
+pub(super) const DIR_NAMES: &[&str] = &[DIR, FETCHED_DIR];
 pub(super) const STATE_FILE: &str = "state.json";
 /// The name of a pending state. Versions that do not know it cannot mount the directory.
 pub(super) const PENDING_FILE: &str = "pending.json";
@@ -158,7 +163,11 @@ impl State {
                 "run this command as the user who started the restore; without the state, restore again",
             )
         };
-        let dir = match open_dir(data_dir, DIR.as_bytes()) {
+        let opened = match open_dir(data_dir, DIR.as_bytes()) {
+            Err(Errno::NOENT) => open_dir(data_dir, FETCHED_DIR.as_bytes()),
+            opened => opened,
+        };
+        let dir = match opened {
             Ok(dir) if fs::fstat(&dir).is_ok_and(|stat| is_ours_alone(&stat)) => dir,
             Ok(_) | Err(Errno::ACCESS) => return Err(unusable(ErrorKind::Denied, "belongs to another user")),
             Err(errno) => {
@@ -196,17 +205,30 @@ pub(super) fn open(state_dir: &OwnedFd, name: &str, flags: OFlags) -> Result<Fil
         .into())
 }
 
+/// Durably renames the state's directory to [`FETCHED_DIR`], unless an earlier process has done so.
+pub(super) fn mark_fetched(data_dir: BorrowedFd<'_>) -> Result<()> {
+    match fs::renameat(data_dir, DIR, data_dir, FETCHED_DIR) {
+        Ok(()) | Err(Errno::NOENT) => fs::fsync(data_dir),
+        Err(errno) => Err(errno),
+    }
+    .map_err(failed("rename", DIR.as_bytes()))
+}
+
 /// Removes the state's directory if it exists.
 pub(super) fn remove(data_dir: BorrowedFd<'_>) -> Result<()> {
-    let failed = || failed("remove", DIR.as_bytes());
-    let dir = match open_dir(data_dir, DIR.as_bytes()) {
+    DIR_NAMES.iter().try_for_each(|name| remove_dir(data_dir, name))
+}
+
+fn remove_dir(data_dir: BorrowedFd<'_>, dir_name: &str) -> Result<()> {
+    let failed = || failed("remove", dir_name.as_bytes());
+    let dir = match open_dir(data_dir, dir_name.as_bytes()) {
         Err(Errno::NOENT) => return Ok(()),
         dir => dir.map_err(failed())?,
     };
     for (name, _) in files::list(dir.as_fd()).map_err(failed())? {
         files::remove(dir.as_fd(), &name)?;
     }
-    match fs::unlinkat(data_dir, DIR, AtFlags::REMOVEDIR) {
+    match fs::unlinkat(data_dir, dir_name, AtFlags::REMOVEDIR) {
         // The background process and a command may both remove it.
         Err(Errno::NOENT) => Ok(()),
         outcome => outcome.map_err(failed()),

@@ -33,7 +33,9 @@ const SERVER_ENTRIES: &str = "PG_VERSION backup_label backup_label.old backup_ma
     tablespace_map.old";
 
 fn is_server_entry(name: &[u8]) -> bool {
-    name.starts_with(b".holdfast-") || SERVER_ENTRIES.split(' ').any(|known| known.as_bytes() == name)
+    name.starts_with(b".holdfast-")
+        || name == crate::restore::instant::state::FETCHED_DIR.as_bytes()
+        || SERVER_ENTRIES.split(' ').any(|known| known.as_bytes() == name)
 }
 
 /// The top-level names that a restore leaves untouched: directories that restores moved aside, `lost+found`, and user
