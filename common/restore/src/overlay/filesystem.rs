@@ -46,6 +46,9 @@ const CACHED_WRITE_MAX: u32 = 128 * 1024;
 /// The resolution of the times that the kernel caches. An `fsync` needs another request whenever they have changed.
 const CACHED_TIME_STEP: Duration = Duration::from_millis(100);
 
+/// The mode bits that let the owner read and write.
+const OWNER_ACCESS: u32 = 0o600;
+
 /// When a write to the mount returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writes {
@@ -289,14 +292,20 @@ impl Filesystem for OverlayFs {
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let created = self.create_entry(
-            owner,
-            parent,
-            name,
-            &NewEntry::Node(FileType::RegularFile, mode.bits().into()),
-        );
-        match created.and_then(|(ino, metadata)| self.overlay.open(ino).map(|()| attributes(ino, &metadata)))
-        {
+        // The creator may write even a read-only file, so that mode is set only after the file has been opened.
+        let mode: u32 = mode.bits().into();
+        let new = NewEntry::Node(FileType::RegularFile, mode | OWNER_ACCESS);
+        let opened = self
+            .create_entry(owner, parent, name, &new)
+            .and_then(|(ino, metadata)| {
+                self.overlay.open(ino)?;
+                if mode & OWNER_ACCESS == OWNER_ACCESS {
+                    return Ok(attributes(ino, &metadata));
+                }
+                self.overlay.entry(&self.overlay.path(ino)?)?.set_mode(mode)?;
+                self.attributes(ino)
+            });
+        match opened {
             Ok(attributes) => reply.created(
                 &LIFETIME,
                 &attributes,

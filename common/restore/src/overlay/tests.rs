@@ -6,11 +6,17 @@ use crate::{
     read::ranges::{ContentCache, RangeReader, StoredFile},
     testing::{Repo, dir, file, noise, snapshot},
 };
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::{
+    mount::{MountFlags, UnmountFlags},
+    thread::{CapabilitySet, capabilities, set_capabilities},
+};
 use std::{
     fs::{self, File},
     io::Write as _,
-    os::{fd::AsFd as _, unix::fs::FileExt as _},
+    os::{
+        fd::AsFd as _,
+        unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    },
     path::PathBuf,
     sync::{
         Arc,
@@ -102,12 +108,20 @@ fn original() -> Vec<u8> {
 }
 
 async fn with_overlay(test: fn(&Fixture)) {
+    with_overlay_after(|| {}, test).await;
+}
+
+/// `prepare` runs on the thread that then mounts the overlay.
+async fn with_overlay_after(prepare: fn(), test: fn(&Fixture)) {
     let trees = [("/data", dir([(TABLE, file(original()))]))];
     let (snapshot, _store) = snapshot(&mut Repo::new(), &trees).await;
     let found = snapshot.lookup(b"/data/table").await.unwrap();
     let stored = StoredFile::of(&found.entry).unwrap();
     let reader = RangeReader::new(snapshot.reader(), &ContentCache::new().unwrap());
-    let running = tokio::task::spawn_blocking(move || test(&Fixture::new(reader, stored)));
+    let running = tokio::task::spawn_blocking(move || {
+        prepare();
+        test(&Fixture::new(reader, stored));
+    });
     running.await.unwrap();
 }
 
@@ -193,6 +207,29 @@ async fn nothing_is_opened_read_or_synced_after_a_lost_write() {
         assert!(File::open(&path).is_err());
         assert!(table.read_exact_at(&mut [0; PAGE], 0).is_err());
         assert!(table.sync_all().is_err());
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mount_without_privileges_writes_a_new_read_only_file() {
+    let obey_modes = || {
+        let mut sets = capabilities(None).unwrap();
+        sets.effective.remove(CapabilitySet::DAC_OVERRIDE);
+        set_capabilities(None, sets).unwrap();
+    };
+    with_overlay_after(obey_modes, |fixture| {
+        let path = fixture.path.join("server.key");
+        let mut key = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o400)
+            .open(&path)
+            .unwrap();
+        key.write_all(b"key").unwrap();
+        key.sync_all().unwrap();
+        assert_eq!(key.metadata().unwrap().mode() & 0o777, 0o400);
+        assert_eq!(fixture.losses.load(SeqCst), 0);
     })
     .await;
 }
