@@ -68,7 +68,7 @@ struct RegionWriter<'a> {
 }
 
 impl RegionWriter<'_> {
-    /// Starts to fetch the next region, after writing the earlier ones for which there would be no room.
+    /// Starts to fetch the next region, after writing enough earlier ones to stay within the read-ahead limits.
     fn push(&mut self, segments: Vec<Segment>) -> Result<()> {
         while !self.has_room_for(&segments)
             && let Some(region) = self.started.pop_front()

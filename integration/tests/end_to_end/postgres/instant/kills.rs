@@ -197,7 +197,7 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             "round {round}: {fault:?}, {commits} commits, mounted: {was_mounted}; {}",
             resumed.text().trim()
         );
-        // Without a server, a mount that has fetched everything may end by itself.
+        // Without a server, a mount that has fetched everything may end automatically.
         let has_ended = fault == Fault::Server && resumed.stderr.contains("is an ordinary data directory");
         assert!(resumed.code == 0 || has_ended, "{}", resumed.stderr);
         if has_ended {
