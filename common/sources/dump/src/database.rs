@@ -9,7 +9,7 @@ mod excerpt;
 mod load;
 pub mod masked;
 mod recovered;
-mod rewrite;
+pub(crate) mod rewrite;
 mod stream;
 
 pub use excerpt::{Extraction, Stored};

@@ -5,6 +5,7 @@ mod plan;
 mod proposal;
 mod rules;
 mod schema;
+mod strings;
 #[cfg(test)]
 mod tests;
 
@@ -13,7 +14,10 @@ pub use rules::Rules;
 use crate::{
     Client, DumpError, Result,
     client::MONETARY_LOCALE,
-    database::masked::{self, Selection},
+    database::{
+        masked::{self, Selection},
+        rewrite::Contents,
+    },
     sql::{list, literal},
 };
 use holdfast_restore::list_first;
@@ -36,9 +40,12 @@ const SETTINGS: [(&str, &str); 6] = [
 /// The planner's cost of a row from a parallel worker. It makes workers worthwhile only if a value is computed.
 const PARALLEL_ROW_COST: &str = "0.01";
 
-/// Proposes rules for the client's database. Also returns the number of columns that the user must review.
+/// Proposes rules for a database of a scratch server, which is changed. Also returns the number of rules that the user
+/// must decide on.
 pub fn propose(client: &Client) -> Result<(String, usize)> {
-    Ok(proposal::write(&inspect(client)?))
+    let (tables, columns) = proposal::write(&inspect(client)?);
+    let (section, strings) = proposal::write_strings(&read_definitions(client)?.entries);
+    Ok((tables + &section, columns + strings))
 }
 
 fn inspect(client: &Client) -> Result<Vec<Table>> {
@@ -47,7 +54,8 @@ fn inspect(client: &Client) -> Result<Vec<Table>> {
 
 /// Rules that have been checked against a database.
 pub struct Masker {
-    definitions: Client,
+    /// The masked definitions. A single table needs none.
+    contents: Option<Contents>,
     /// The key of the pseudonyms, in hexadecimal.
     key: String,
     plan: Plan,
@@ -61,22 +69,25 @@ impl Masker {
     pub fn prepare(definitions: &Client, rules: &Rules, key: &str, table: Option<&str>) -> Result<Self> {
         let schema = inspect(definitions)?;
         let only = table.map(|table| find(definitions, &schema, table)).transpose()?;
-        let masker = Self {
+        let mut masker = Self {
             plan: Plan::new(rules, &schema, only.as_ref())?,
-            note: match only {
-                Some(_) => None,
-                None => isolate(definitions)?,
-            },
-            definitions: definitions.clone(),
+            contents: None,
+            note: None,
             key: key.into(),
         };
+        let mut problems = Problems::default();
+        if only.is_none() {
+            let contents = masker.contents.insert(read_definitions(definitions)?);
+            let omitted = strings::apply(rules, &mut contents.entries, &mut problems);
+            masker.note =
+                (!omitted.is_empty()).then(|| format!("the rules omit {}", list_first(&omitted, LISTED_MAX)));
+        }
         let probes = &masker.plan.probes;
         let failures: Vec<Option<String>> = masker.session(definitions)?.query(&format!(
             "SET search_path = public; SELECT to_json(ARRAY(SELECT {SCHEMA}.probe(query) \
              FROM unnest(ARRAY[{}]::text[]) WITH ORDINALITY AS probes (query, number) ORDER BY number))",
             list(probes.iter().map(|probe| literal(&probe.query)))
         ))?;
-        let mut problems = Problems::default();
         for (probe, failure) in probes.iter().zip(failures) {
             match failure {
                 Some(cause) if cause.is_empty() => problems.add(probe.line, probe.problem.clone()),
@@ -90,6 +101,9 @@ impl Masker {
     /// Writes an archive for `pg_restore`, and returns its number of rows. `rows` is the database of
     /// [`Self::prepare`], or another one with the same tables. Up to `jobs` of its processes mask each table.
     pub fn write_archive(&self, rows: &Client, jobs: usize, output: &mut dyn Write) -> Result<u64> {
+        let Some(contents) = &self.contents else {
+            return Err(DumpError::invalid("an archive holds all tables"));
+        };
         let session = (self.session(rows)?)
             .with_setting(
                 "max_parallel_workers_per_gather",
@@ -102,7 +116,7 @@ impl Masker {
             table: &table.name.1,
             query: &table.query,
         }));
-        masked::write_archive(&self.definitions, SCHEMA, &session, &selections, output)
+        masked::write_archive(contents, &session, &selections, output)
     }
 
     /// Writes the table of [`Self::prepare`] as CSV with a header.
@@ -127,23 +141,13 @@ impl Masker {
     }
 }
 
-/// Removes secrets and connections to other servers from the definitions. Returns a note on the disabled functions.
-fn isolate(definitions: &Client) -> Result<Option<String>> {
-    let (disabled, refused): (Vec<String>, Vec<String>) =
-        definitions.query(include_str!("mask/definitions.sql"))?;
-    if !refused.is_empty() {
-        return Err(DumpError::conflict(format!(
-            "nothing was copied, because a connection string is part of {}; in the original database, move it to a \
-             foreign server or to the quoted body of a function",
-            list_first(&refused, LISTED_MAX)
-        )));
-    }
-    Ok((!disabled.is_empty()).then(|| {
-        format!(
-            "these functions can reach another server, so they are disabled in the copy: {}",
-            list_first(&disabled, LISTED_MAX)
-        )
-    }))
+/// Removes the settings and options that no copy has, and returns the remaining definitions.
+fn read_definitions(client: &Client) -> Result<Contents> {
+    client.query::<bool>(concat!(
+        include_str!("mask/definitions.sql"),
+        "SELECT to_json(true)"
+    ))?;
+    masked::read_contents(client, SCHEMA)
 }
 
 fn find(client: &Client, schema: &[Table], table: &str) -> Result<Name> {

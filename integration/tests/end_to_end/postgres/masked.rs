@@ -186,9 +186,13 @@ fn a_masked_copy_of_a_dump_replaces_no_other_database() {
     assert_eq!(staging.query_in("staging", SHAPE), EXPECTED_SHAPE);
     assert_eq!(staging.query_in("staging", "SHOW work_mem"), "7MB");
     assert_has_no_marker(&staging);
-    let use_disabled_functions = "INSERT INTO sessions (data) VALUES ('new');
-        SELECT count(*), billing_login() IS NULL, (SELECT count(*) FROM balances()) FROM sessions";
-    assert_eq!(staging.query_in("staging", use_disabled_functions), "1|t|0");
+    let use_definitions = "INSERT INTO sessions DEFAULT VALUES;
+        SELECT data, billing_login() IS NULL, (SELECT count(*) FROM balances()), to_regclass('staff_count') IS NULL,
+            obj_description('users'::regclass) FROM sessions";
+    assert_eq!(
+        staging.query_in("staging", use_definitions),
+        "anonymous|t|0|t|Customers"
+    );
 
     let production = format!("{} dbname=shop", dumped.server.connection());
     assert_reports(dumped.mask(&production, &[]), CONFLICT, "is not a masked copy");
@@ -289,15 +293,24 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
     );
     assert_reports(refused, INVALID, "line 10: public.users.tags has the type");
 
+    fs::write(
+        &dumped.rules,
+        RULES.replace(r#"{ replace = "anonymous" }"#, r#""omit""#),
+    )
+    .unwrap();
+    let refused = dumped.mask(&into("refused.dump"), &[]);
+    assert_reports(refused, INVALID, "table public.sessions cannot be omitted");
+
     fs::write(&dumped.rules, RULES).unwrap();
     let view = "CREATE VIEW login AS SELECT 'postgresql://shop:zqmarker@billing/shop' AS url";
     dumped.server.query_in("shop", view);
     let _ = dumped.cluster.backup(SOURCE).ok();
     let refused = dumped.mask(&into("refused.dump"), &[]);
+    assert!(!refused.stderr.contains(MARKER));
     assert_reports(
         refused,
-        CONFLICT,
-        "a connection string is part of view public.login",
+        INVALID,
+        "view public.login contains a string that has no rule",
     );
     assert!(!path("refused.dump").exists());
 
@@ -307,7 +320,15 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
         .ctl(["restore", SOURCE, "--propose-rules", "--into", &file])
         .ok();
     let proposed = fs::read_to_string(path("proposed.toml")).unwrap();
-    for expected in ["[public.orders]", "email = \"email\"", "profile = \"review\""] {
+    for expected in [
+        "[public.orders]",
+        "email = \"email\"",
+        "profile = \"review\"",
+        "gold = \"keep\"",
+        "\"review\" # view public.login",
+        "\"review\" # trigger public.sessions hook",
+    ] {
         assert!(proposed.contains(expected), "{proposed}");
     }
+    assert!(!proposed.contains(MARKER), "{proposed}");
 }

@@ -4,7 +4,7 @@
 use super::{
     Archive, Definition, check_stream,
     contents::Entry,
-    rewrite::{BUFFER_LEN, Contents, integer},
+    rewrite::{self, BUFFER_LEN, Contents, integer},
 };
 use crate::{
     Client, DumpError, Result,
@@ -38,11 +38,10 @@ pub(crate) struct Selection<'s> {
     pub query: &'s str,
 }
 
-/// Writes an archive in UTF-8 with the definitions and sequences of one database, and rows that are selected from
-/// another or the same one. It has no other data. Returns the number of rows.
+/// Writes an archive in UTF-8 with the result of [`read_contents`], and rows that are selected from a database with the
+/// same tables. It has no other data. Returns the number of rows.
 pub(crate) fn write_archive(
-    definitions: &Client,
-    hidden_schema: &str,
+    contents: &Contents,
     rows: &Client,
     selections: &[Selection<'_>],
     output: &mut dyn Write,
@@ -55,17 +54,12 @@ pub(crate) fn write_archive(
             )
         })
         .collect();
-    let mut contents = read_contents(definitions, hidden_schema)?;
-    contents.entries.retain(|entry| {
-        let is_cron_job = entry.has_block && entry.object[1] == b"cron" && !by_key.contains_key(&entry.key());
-        !is_cron_job && !entry.is_any(&WITHHELD_ENTRIES)
-    });
-    // The objects of a loaded dump belong to the scratch server's superuser, which no other server has.
-    for entry in &mut contents.entries {
-        entry.clear_owner();
-    }
+    let is_cron_job = |entry: &rewrite::Entry| {
+        entry.has_block && entry.object[1] == b"cron" && !by_key.contains_key(&entry.key())
+    };
+    let entries = Vec::from_iter(contents.entries.iter().filter(|entry| !is_cron_job(entry)));
     let (mut blocks, mut script) = (Vec::new(), String::new());
-    for entry in contents.entries.iter().filter(|entry| entry.has_block) {
+    for entry in entries.iter().filter(|entry| entry.has_block) {
         let Some(selection) = by_key.get(&entry.key()).filter(|_| entry.is_any(&[TABLE_DATA])) else {
             let name = String::from_utf8_lossy(&entry.object[2]);
             return Err(DumpError::unsupported(format!(
@@ -77,7 +71,7 @@ pub(crate) fn write_archive(
         blocks.push((entry.id, selection));
     }
     let mut output = BufWriter::with_capacity(BUFFER_LEN, output);
-    contents.write(&Vec::from_iter(&contents.entries), &mut output)?;
+    contents.write(&entries, &mut output)?;
     let (mut count, mut current) = (0, None);
     let copied = run_copies(rows, &script, |input| {
         for (id, selection) in &blocks {
@@ -103,8 +97,10 @@ pub(crate) fn write_csv(rows: &Client, query: &str, output: &mut dyn Write) -> R
     })
 }
 
-/// Returns the table of contents of a dump, and stops `pg_dump` before its rows are read.
-fn read_contents(client: &Client, hidden_schema: &str) -> Result<Contents> {
+/// Returns the definitions and sequence values of a database, and stops `pg_dump` before its rows are read.
+pub(crate) fn read_contents(client: &Client, hidden_schema: &str) -> Result<Contents> {
+    // The text of a constant, and so its rule, must not depend on the host.
+    let client = client.with_setting("TimeZone", "UTC");
     let mut process = client.connected("pg_dump")?;
     // `-B` omits large objects.
     process
@@ -125,7 +121,13 @@ fn read_contents(client: &Client, hidden_schema: &str) -> Result<Contents> {
             Err(DumpError::cancelled())
         },
     );
-    contents.ok_or_else(|| stopped.err().unwrap_or_else(DumpError::cancelled))
+    let mut contents = contents.ok_or_else(|| stopped.err().unwrap_or_else(DumpError::cancelled))?;
+    contents.entries.retain(|entry| !entry.is_any(&WITHHELD_ENTRIES));
+    // The objects of a loaded dump belong to the scratch server's superuser, which no other server has.
+    for entry in &mut contents.entries {
+        entry.clear_owner();
+    }
+    Ok(contents)
 }
 
 /// Runs `script` while `read` consumes its output. Errors have only their code, because a message can quote a value.

@@ -31,12 +31,12 @@ pub(super) struct Original {
 }
 
 /// The header and table of contents of an archive.
-pub(super) struct Contents {
+pub(crate) struct Contents {
     header: Vec<u8>,
     pub entries: Vec<Entry>,
 }
 
-pub(super) struct Entry {
+pub(crate) struct Entry {
     pub id: i32,
     /// The encoded fields between the ID and the owner.
     description: Vec<u8>,
@@ -74,6 +74,13 @@ impl Entry {
     pub fn statement(&self) -> &[u8] {
         &self.description[self.create.clone()][INTEGER_LEN..]
     }
+
+    pub fn set_statement(&mut self, statement: &[u8]) {
+        let encoded = [&integer(statement.len() as i32)[..], statement].concat();
+        let end = self.create.start + encoded.len();
+        self.description.splice(self.create.clone(), encoded);
+        self.create.end = end;
+    }
 }
 
 impl Original {
@@ -107,8 +114,7 @@ impl Original {
                 Some(start) if !key.is_partitioned => [start, b" NOT VALID;\n"].concat(),
                 _ => Vec::new(),
             };
-            let encoded = [&integer(statement.len() as i32)[..], &statement].concat();
-            entry.description.splice(entry.create.clone(), encoded);
+            entry.set_statement(&statement);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The file of masking rules. It is TOML, with a section `[SCHEMA.TABLE]` for each table and a key for each column.
 
-use super::schema::Name;
+use super::{SCHEMA, schema::Name};
 use crate::{DumpError, Result};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -8,6 +8,8 @@ use toml::Spanned;
 
 /// The key of a rule for a whole table.
 pub(super) const ALL_COLUMNS: &str = "*";
+/// The section in [`SCHEMA`] that has the rules for the strings in definitions.
+pub(super) const STRINGS: &str = "strings";
 
 /// What a masked copy contains instead of a column's values.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -33,7 +35,7 @@ pub(super) enum Rule {
     Street,
     City,
     Sentence,
-    /// Only for [`ALL_COLUMNS`]: the table has no rows.
+    /// For [`ALL_COLUMNS`], the table has no rows. For a string, the objects that contain it are not copied.
     Omit,
     /// The proposal has left the decision to the user.
     Review,
@@ -82,6 +84,8 @@ pub struct Rules {
     /// The name of the file in messages.
     pub(super) file: String,
     pub(super) tables: BTreeMap<Name, TableRules>,
+    /// The key is a string or its digest.
+    pub(super) strings: BTreeMap<String, ColumnRule>,
 }
 
 type Document = BTreeMap<String, BTreeMap<Spanned<String>, BTreeMap<Spanned<String>, Rule>>>;
@@ -99,8 +103,22 @@ impl Rules {
                 .advise("write [SCHEMA.TABLE], and then COLUMN = \"RULE\"")
         })?;
         let mut tables = BTreeMap::new();
+        let mut strings = BTreeMap::new();
         for (schema, sections) in document {
             for (name, keys) in sections {
+                if schema == SCHEMA && name.get_ref() == STRINGS {
+                    for (key, rule) in keys {
+                        let line = line_at(key.span().start);
+                        if !matches!(rule, Rule::Keep | Rule::Replace(_) | Rule::Omit | Rule::Review) {
+                            return Err(invalid(
+                                line,
+                                "the rule of a string is `keep`, `replace` or `omit`",
+                            ));
+                        }
+                        strings.insert(key.into_inner(), ColumnRule { rule, line });
+                    }
+                    continue;
+                }
                 let mut table = TableRules {
                     line: line_at(name.span().start),
                     is_omitted: false,
@@ -128,6 +146,7 @@ impl Rules {
         Ok(Self {
             file: file.into(),
             tables,
+            strings,
         })
     }
 }

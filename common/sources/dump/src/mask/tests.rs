@@ -5,6 +5,7 @@ use super::{
     plan::Plan,
     proposal,
     schema::{Check, Class, Column, ForeignKey, Name, Table},
+    strings,
 };
 
 const RULES: &str = r#"[public.users]
@@ -286,4 +287,44 @@ fn a_check_that_depends_on_the_nulls_of_a_row_is_left_to_the_target() {
     let rules = Rules::parse("rules.toml", &text).unwrap();
     let probes = Plan::new(&rules, &tables, None).unwrap().probes;
     assert!(probes.iter().all(|probe| !probe.query.contains("num_nonnulls")));
+}
+
+#[test]
+fn strings_bodies_and_long_numbers_need_rules() {
+    let cases: [(&str, &[&str]); 8] = [
+        (
+            r#""it's é" text DEFAULT 'o''clock', b DEFAULT E'a\\'"#,
+            &["o'clock", r"a\\"],
+        ),
+        (
+            "SET app.key TO 'one' AS $_$ 'two' $$ -- $1 $_$;",
+            &["one", " 'two' $$ -- $1 "],
+        ),
+        ("RETURN ($1 + $2) = 123456789 AND t20270101 > 255", &["123456789"]),
+        ("DEFAULT nextval('public.ids'::regclass), b DEFAULT '{}'", &[]),
+        ("p FOR VALUES FROM ('2027-01-01 00:00:00+00') TO (20000000)", &[]),
+        ("p FOR VALUES FROM ('alice') TO (MAXVALUE)", &["alice"]),
+        ("p FOR VALUES IN ('123-45-6789')", &["123-45-6789"]),
+        ("é 'not closed", &["not closed"]),
+    ];
+    for (statement, expected) in cases {
+        let texts = Vec::from_iter(strings::find(statement).into_iter().map(|found| found.text));
+        assert_eq!(texts, expected, "{statement}");
+    }
+}
+
+#[test]
+fn only_plain_words_are_proposed_for_keeping() {
+    for (statement, expected) in [
+        ("state text DEFAULT 'in_progress'", true),
+        ("password text DEFAULT 'hunter'", false),
+        ("owner text DEFAULT 'Alice'", false),
+        ("header text DEFAULT 'sk_live_4ec39'", false),
+    ] {
+        assert_eq!(
+            proposal::is_label(&strings::find(statement)[0]),
+            expected,
+            "{statement}"
+        );
+    }
 }

@@ -24,13 +24,26 @@ CREATE USER MAPPING FOR PUBLIC SERVER billing OPTIONS (password 'zqmarker');
 CREATE FOREIGN TABLE payers (name text) SERVER billing OPTIONS (api_key 'zqmarker');
 -- The copy would fail if the target computed this view.
 CREATE MATERIALIZED VIEW payer_names AS SELECT name FROM payers WITH NO DATA;
--- The extension dblink is not installed, so these functions fail unless they are disabled.
+-- The extension dblink is not installed, so these functions fail unless the rules omit or replace them.
 CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN PERFORM dblink_exec('billing', 'SELECT ''zqmarker'''); RETURN NEW; END $$;
 CREATE TRIGGER audit BEFORE INSERT ON sessions FOR EACH ROW EXECUTE FUNCTION audit();
 CREATE FUNCTION balances(OUT total int) RETURNS SETOF int LANGUAGE plpgsql AS $$
     BEGIN RETURN QUERY SELECT * FROM dblink('billing', 'SELECT length(''zqmarker'')') AS t (total int); END $$;
 CREATE FUNCTION billing_login() RETURNS text LANGUAGE sql AS $$ SELECT 'user=shop password=zqmarker' $$;
+CREATE FUNCTION hook() RETURNS trigger LANGUAGE plpgsql SET app.token = 'zqmarker-option' AS 'BEGIN RETURN NEW; END';
+CREATE TRIGGER hook BEFORE INSERT ON sessions FOR EACH ROW EXECUTE FUNCTION hook('Bearer zqmarker');
+CREATE PROCEDURE rotate() LANGUAGE sql AS 'SELECT 1 -- zqmarker';
+ALTER TABLE sessions ALTER data SET DEFAULT 'zqmarker-default', ADD CHECK (data <> 'zqmarker-check');
+CREATE INDEX ON users (id) WHERE email <> 'zqmarker@mail.test';
+CREATE POLICY staff ON users USING (email = 'zqmarker@mail.test');
+CREATE VIEW staff AS SELECT id FROM users WHERE email = 'zqmarker@mail.test';
+CREATE VIEW staff_count AS SELECT count(*) FROM staff;
+CREATE TYPE manager AS ENUM ('Ms zqmarker');
+ALTER FOREIGN TABLE payers ALTER name OPTIONS (token 'zqmarker-option');
+COMMENT ON COLUMN users.note IS 'Ask zqmarker';
+COMMENT ON TABLE users IS 'Customers';
+ALTER DATABASE shop SET application_name = 'zqmarker-option';
 ALTER DATABASE shop SET app.secret = 'zqmarker';
 ALTER DATABASE shop SET work_mem = '7MB';
 ANALYZE;

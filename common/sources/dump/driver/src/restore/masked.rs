@@ -358,9 +358,9 @@ fn propose(
         keep(file, path, replace)?;
         verb = "wrote";
     }
-    let columns = count_of(undecided, "column");
+    let rules = count_of(undecided, "rule");
     Ok(summary(format!(
-        "{verb} {}; check all rules, and decide on {columns} marked \"review\"",
+        "{verb} {}; check all rules, and decide on {rules} marked \"review\"",
         path.display()
     )))
 }
