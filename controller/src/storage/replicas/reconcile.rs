@@ -25,6 +25,7 @@ use crate::{
     error::{Error, Result},
     storage::catalog_backup::{PartialCatalogBackups, PreparedBackup},
 };
+use copies::SourcesByVault;
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
 use holdfast_store::Store;
 use std::{
@@ -328,6 +329,7 @@ impl Reconciler {
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
         let duration = TURN_DURATION.max(self.scan_time * SCAN_PAUSE_FACTOR);
         let mut failure = None;
+        let mut sources = SourcesByVault::default();
         for (vault, mut backlog) in backlogs {
             // `Ok(true)` means that the backlog is finished.
             match backlog
@@ -344,7 +346,7 @@ impl Reconciler {
                         pending.waiting_for.remove(&vault);
                     }
                     if backlog.is_complete {
-                        self.record_watermark(vault, backlog.mark).await?;
+                        self.record_watermark(&mut sources, vault, backlog.mark).await?;
                     }
                 }
                 // The epoch has changed: the store may have lost objects, so the next round starts again.
@@ -479,7 +481,12 @@ impl Reconciler {
     }
 
     /// Records that the store has all of a vault's data up to `mark`.
-    async fn record_watermark(&self, vault: VaultId, mark: Watermark) -> Result<()> {
+    async fn record_watermark(
+        &self,
+        sources: &mut SourcesByVault,
+        vault: VaultId,
+        mark: Watermark,
+    ) -> Result<()> {
         let view = self.sites.catalog.view();
         let before = self
             .replica
@@ -505,7 +512,7 @@ impl Reconciler {
         {
             // The audit records come first, so that a crash can repeat one, but not lose it.
             let since = before.map_or(0, |before| before.time);
-            if self.record_copies(vault, since, mark.time).await? || has_advanced {
+            if self.record_copies(sources, vault, since, mark.time).await? || has_advanced {
                 self.sites
                     .propose_change(ReplicaChange::Mark {
                         id: self.replica.id,
