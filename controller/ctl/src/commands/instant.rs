@@ -84,7 +84,9 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
 
 async fn start_and_report(dir: &Path, server: Option<Start>) -> Result<()> {
     if let Some(server) = server {
-        let started = start_and_wait(server, None, Arc::default()).await?;
+        let stop = Arc::default();
+        crate::signals::cancel_on_signals(&stop)?;
+        let started = start_and_wait(server, None, stop).await?;
         message!("started the server; its output is in {}", started.log.display());
     }
     output::report(&format!("{}\n", instant::status(dir)?));

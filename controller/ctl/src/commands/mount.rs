@@ -10,7 +10,7 @@ use crate::{
 use holdfast_client::{data::Opener, latest::Completeness};
 use holdfast_core::{
     Fault, Result, SnapshotId, SourceRef, UnixMillis,
-    fault::{invalid, io, not_found},
+    fault::{invalid, not_found},
     message,
 };
 use holdfast_net::kit::RecoveryKit;
@@ -20,10 +20,7 @@ use holdfast_restore::{
     mount::{ListedSnapshot, SnapshotList, SnapshotMount},
 };
 use std::{path::PathBuf, time::Duration};
-use tokio::{
-    runtime::Handle,
-    signal::unix::{SignalKind, signal},
-};
+use tokio::runtime::Handle;
 
 /// Interval between checks whether the directory was unmounted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -77,13 +74,7 @@ pub(super) async fn open_store(
 }
 
 async fn serve(list: impl SnapshotList, only: Option<SnapshotId>, args: MountArgs) -> Result<()> {
-    let survives_hangup = ignores_hangup();
-    let handle = |kind| signal(kind).map_err(io("handle signals"));
-    let (mut interrupt, mut terminate, mut hangup) = (
-        handle(SignalKind::interrupt())?,
-        handle(SignalKind::terminate())?,
-        handle(SignalKind::hangup())?,
-    );
+    let mut stop = std::pin::pin!(crate::signals::stop_requested()?);
     let dir = args.dir.clone();
     let mount = blocking(move || SnapshotMount::new(list, only, &dir, args.allow_other)).await?;
     message!(
@@ -93,21 +84,11 @@ async fn serve(list: impl SnapshotList, only: Option<SnapshotId>, args: MountArg
     );
     while !mount.has_ended() {
         tokio::select! {
-            _ = interrupt.recv() => break,
-            _ = terminate.recv() => break,
-            _ = hangup.recv(), if !survives_hangup => break,
+            () = &mut stop => break,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
     Ok(())
-}
-
-/// Whether this process was started with `SIGHUP` ignored, as by `nohup`.
-fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // SIGHUP has the number 1, and therefore the lowest bit.
-    ignored.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))
 }
 
 /// Runs `work` on a thread that may block.

@@ -255,6 +255,8 @@ pub(super) async fn restore_locally(
         ..restore.options()
     };
     let (progress, cancel) = (Arc::clone(&options.progress), Arc::clone(&options.cancel));
+    // Workers finish their current items. Each file is then complete, absent, or resumable with `--in-place`.
+    crate::signals::cancel_on_signals(&cancel)?;
     let mut ticker = Ticker::start(
         // A file restore starts by computing its restore plan; a PostgreSQL restore does not.
         if restore.backup.is_some() {
@@ -274,8 +276,6 @@ pub(super) async fn restore_locally(
                 let _ = answer.send(confirm::approve(&planned, &resolved, files, format).await);
                 ticker = Ticker::start("restore", Arc::clone(&progress));
             }
-            // Workers finish their current items. Each file is then complete, absent, or resumable with `--in-place`.
-            () = crate::signals::stop_requested() => crate::signals::interrupt(&cancel),
         }
     };
     ticker.stop().await;
@@ -298,7 +298,7 @@ pub(super) async fn restore_locally(
                 instant::explain(&start.dir, postgres_cluster.deferred_bytes.unwrap_or(0));
             }
             let dir = start.dir.clone();
-            let starting = start_server(postgres_cluster, start, outcome.starting, Arc::default());
+            let starting = start_server(postgres_cluster, start, outcome.starting, cancel);
             in_phase("recover", &restore.snapshot.root().clear.source, starting).await?;
             if let Some(command) = connect_command(&dir) {
                 message!("connect as its owner with: {command}");

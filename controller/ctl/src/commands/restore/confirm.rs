@@ -122,9 +122,11 @@ async fn ask(question: &str, args: &FileOptions) -> bool {
     if args.dry_run || args.yes || !std::io::stdin().is_terminal() {
         return true;
     }
-
+    let Ok(stop) = crate::signals::stop_requested() else {
+        return false;
+    };
     tokio::select! {
         answer = prompt::confirm(question) => answer,
-        () = crate::signals::stop_requested() => false,
+        () = stop => false,
     }
 }

@@ -71,7 +71,6 @@ pub(crate) async fn start_and_wait(
     stop: Arc<AtomicBool>,
 ) -> Result<Started> {
     let dir = start.dir.clone();
-    let stopping = Arc::clone(&stop);
     // The time and the LSN of the last progress message.
     let mut last_report = (Instant::now(), None);
     let starting = tokio::task::spawn_blocking(move || {
@@ -85,23 +84,15 @@ pub(crate) async fn start_and_wait(
                 message!("the server has replayed WAL at least up to {lsn}");
                 last_report = (Instant::now(), Some(lsn));
             }
-            !stopping.load(Ordering::Relaxed)
+            !stop.load(Ordering::Relaxed)
         };
         match launched {
             Some(starting) => starting.wait(on_progress),
             None => postgres::start(&start, on_progress),
         }
     });
-    tokio::pin!(starting);
-    let started = tokio::select! {
-        started = &mut starting => started,
-        () = crate::signals::stop_requested() => {
-            stop.store(true, Ordering::Relaxed);
-            starting.await
-        }
-    };
     // The outer error is a failure of the blocking task; the inner one is a failure to start the server.
-    let started = started.map_err(|error| internal(error.to_string()))?;
+    let started = starting.await.map_err(|error| internal(error.to_string()))?;
     started.map_err(|error| match error {
         // Replace the usual hint for an interrupted restore: this restore is complete, and the server keeps running.
         RestoreError::Interrupted => Fault::new(
