@@ -23,9 +23,12 @@ use holdfast_net::{
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use holdfast_repo::VaultKeys;
-use holdfast_restore::latest::{
-    Scope,
-    selection::{Measure, Rule},
+use holdfast_restore::{
+    Interruption,
+    latest::{
+        Scope,
+        selection::{Measure, Rule},
+    },
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, future::Future, sync::Arc};
@@ -58,6 +61,8 @@ pub struct Cluster {
     pub addresses: Addresses,
     /// Receives the warnings and notes of every operation.
     pub notices: Notices,
+    /// Ends the fetches of the snapshots and journals that are opened through this value.
+    pub interruption: Interruption,
     /// The snapshots that the user specified by ID, which are trusted even if their origin is unknown. `None` if IDs do
     /// not come from the user; see `for_request`.
     explicit_snapshots: Option<Mutex<BTreeSet<SnapshotId>>>,
@@ -89,6 +94,7 @@ impl Cluster {
             connection,
             addresses,
             notices,
+            interruption: Interruption::default(),
             explicit_snapshots: Some(Mutex::default()),
         };
         // Every command refreshes the controllers' addresses. Only a lost quorum is reported here; any other error is
@@ -110,6 +116,7 @@ impl Cluster {
             connection: self.connection.clone(),
             addresses: self.addresses.clone(),
             notices: Notices::default(),
+            interruption: self.interruption.clone(),
             explicit_snapshots: None,
         }
     }

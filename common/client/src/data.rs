@@ -107,7 +107,9 @@ impl<'c> Opener<'c> {
     ) -> Result<(Snapshot, Bytes)> {
         let keys = self.keys(vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page).await?;
-        let blobs = GrpcSource::new(self.connections.clone(), vault)?.reading(store.as_ref());
+        let blobs = GrpcSource::new(self.connections.clone(), vault)?
+            .until(&self.cluster.interruption)
+            .reading(store.as_ref());
         let opened = Snapshot::open(&root, Arc::new(blobs), keys)?;
         let cleartext = &opened.root().clear;
         if cleartext.is_journal
@@ -134,7 +136,9 @@ impl<'c> Opener<'c> {
     pub async fn open_encoded(&self, row: &SnapshotRow) -> Result<(Snapshot, Bytes)> {
         let keys = self.keys(row.vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id).await?;
-        let source = GrpcSource::new(self.connections.clone(), row.vault)?.reading(store.as_ref());
+        let source = GrpcSource::new(self.connections.clone(), row.vault)?
+            .until(&self.cluster.interruption)
+            .reading(store.as_ref());
         let snapshot = Snapshot::open(&root, Arc::new(source), keys)?;
         let cleartext = &snapshot.root().clear;
         let is_requested = cleartext.snapshot == row.id

@@ -59,7 +59,7 @@ pub async fn open_journal(
     let files = journal_files(rows.collect::<Result<_>>()?);
     // The keys are fetched last, so that they include the epoch of every frame and page.
     let keys = Arc::new(cluster.vault_keys(vault).await?);
-    let blobs = GrpcSource::new(vec![connection.clone()], vault)?;
+    let blobs = GrpcSource::new(vec![connection.clone()], vault)?.until(&cluster.interruption);
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(&keys));
     let roots = GrpcJournalRoots::new(connection.clone(), keys);
     let journal = Journal::new(source.clone(), files, Arc::new(roots), reader);

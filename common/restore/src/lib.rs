@@ -58,7 +58,7 @@ pub use read::{
     chunks::{BlobOpener, ChunkReader},
     find,
     journal::{DerivedFiles, GrpcJournalRoots, Journal, JournalFile, JournalRoots, journal_content},
-    source::{BlobSource, Fetched, GrpcSource, StoreSource, interrupt_fetches},
+    source::{BlobSource, Fetched, GrpcSource, Interruption, StoreSource},
     stream::{ExpiredRanges, StreamReader, StreamRecords, StreamTail, TailState, read_tail},
     tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root},
     verify::{Verifier, VerifyReport},

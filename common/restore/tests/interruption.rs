@@ -1,10 +1,11 @@
-//! Tests that an interruption ends fetches. It affects the whole process, so this test has its own.
+//! Tests that an interruption ends fetches.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use holdfast_core::{ChunkId, VaultId};
 use holdfast_net::trace::CallMetadata;
-use holdfast_restore::{BlobSource as _, GrpcSource, RestoreError, interrupt_fetches};
+use holdfast_restore::{BlobSource as _, GrpcSource, Interruption, RestoreError};
+use std::sync::atomic::AtomicBool;
 use tonic::{service::interceptor::InterceptedService, transport::Endpoint};
 
 #[tokio::test]
@@ -12,11 +13,14 @@ async fn an_interruption_ends_a_fetch_from_a_silent_controller() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let connection = InterceptedService::new(endpoint.connect_lazy(), CallMetadata);
-    let source = GrpcSource::new(vec![connection], VaultId([1; 16])).unwrap();
+    let interruption = Interruption::default();
+    let source = GrpcSource::new(vec![connection], VaultId([1; 16]))
+        .unwrap()
+        .until(&interruption);
     let ids = [ChunkId([2; 32])];
     let interrupt = async {
         let accepted = listener.accept().await.unwrap();
-        interrupt_fetches();
+        interruption.cancel(&AtomicBool::default());
         accepted
     };
     let (fetched, _accepted) = tokio::join!(source.fetch(&ids), interrupt);

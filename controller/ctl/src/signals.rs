@@ -1,10 +1,8 @@
 //! Turns signals into a request to stop, so that a command can clean up.
 
 use holdfast_core::{Result, fault::io};
-use std::sync::{
-    Arc, LazyLock,
-    atomic::{AtomicBool, Ordering},
-};
+use holdfast_restore::Interruption;
+use std::sync::{Arc, LazyLock, atomic::AtomicBool};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Whether SIGHUP would have ended the process. It is read once, before this module installs its own handler.
@@ -30,13 +28,12 @@ pub(crate) fn stop_requested() -> Result<impl Future<Output = ()> + Send> {
 }
 
 /// From now on, a request to stop sets the cancellation flag, and ends the fetches that the work may be waiting for.
-pub(crate) fn cancel_on_signals(cancel: &Arc<AtomicBool>) -> Result<()> {
+pub(crate) fn cancel_on_signals(cancel: &Arc<AtomicBool>, interruption: Interruption) -> Result<()> {
     let stop = stop_requested()?;
     let cancel = Arc::clone(cancel);
     tokio::spawn(async move {
         stop.await;
-        cancel.store(true, Ordering::Relaxed);
-        holdfast_restore::interrupt_fetches();
+        interruption.cancel(&cancel);
     });
     Ok(())
 }

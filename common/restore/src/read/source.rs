@@ -5,7 +5,7 @@ mod interruption;
 mod store;
 
 pub use grpc::GrpcSource;
-pub use interruption::interrupt_fetches;
+pub use interruption::Interruption;
 pub(crate) use store::Candidate;
 pub use store::StoreSource;
 

@@ -16,7 +16,7 @@ use holdfast_core::{Fault, Result, fault::io, message, shell};
 use holdfast_driver_postgres::restore::{Start, instant};
 use holdfast_net::shutdown;
 use holdfast_proto::v1::InstantRestore;
-use holdfast_restore::OfflineRepository;
+use holdfast_restore::{Interruption, OfflineRepository};
 use std::{
     path::{Path, PathBuf},
     process::Command,
@@ -85,7 +85,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
 async fn start_and_report(dir: &Path, server: Option<Start>) -> Result<()> {
     if let Some(server) = server {
         let stop = Arc::default();
-        crate::signals::cancel_on_signals(&stop)?;
+        crate::signals::cancel_on_signals(&stop, Interruption::default())?;
         let started = start_and_wait(server, None, stop).await?;
         message!("started the server; its output is in {}", started.log.display());
     }

@@ -26,7 +26,9 @@ use holdfast_drivers::position_of;
 use holdfast_job::gap;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_repo::Root;
-use holdfast_restore::{Cause, OfflineRepository, RecoveredSnapshot, Snapshot, replay::StreamReplay, shown};
+use holdfast_restore::{
+    Cause, Interruption, OfflineRepository, RecoveredSnapshot, Snapshot, replay::StreamReplay, shown,
+};
 use holdfast_store::{
     BucketStore, DirStore, MARKER, Store, StoreError, StoreKind, is_world_accessible, marker_hint,
 };
@@ -253,7 +255,10 @@ async fn restore_snapshot(
         .prepare_with_recovery(&snapshot, recover_to.as_ref())
         .await?
     {
-        return restore.run_locally().await.map(|()| shortfall);
+        return restore
+            .run_locally(Interruption::default())
+            .await
+            .map(|()| shortfall);
     }
     let target_dir = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
     let files = args.files.clone();
@@ -271,7 +276,14 @@ async fn restore_snapshot(
         credentials: args.credentials.clone(),
         locked: args.locked,
     });
-    restore::restore_locally(&local, &args.files, &backups, args.output.output).await?;
+    restore::restore_locally(
+        &local,
+        &args.files,
+        &backups,
+        args.output.output,
+        Interruption::default(),
+    )
+    .await?;
     Ok(shortfall)
 }
 

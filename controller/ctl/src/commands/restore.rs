@@ -36,7 +36,7 @@ use holdfast_core::{Code, Fault, Result, SnapshotId, message};
 use holdfast_driver_postgres::restore::{RecoverTo, connect_command};
 use holdfast_job::gap::Cause;
 use holdfast_net::trace::in_phase;
-use holdfast_restore::{RestoreOptions, Snapshot};
+use holdfast_restore::{Interruption, RestoreOptions, Snapshot};
 use report::{Removals, finish};
 use std::sync::Arc;
 
@@ -124,7 +124,7 @@ async fn run_one(cluster: &Cluster, address: Address, args: &mut RestoreArgs) ->
     } = in_phase("prepare", &source, plan(cluster, request.address, args)).await?;
     match (method, &args.agent) {
         (Method::Kind(restore), Some(agent)) => restore.run_on_agent(cluster, agent).await,
-        (Method::Kind(restore), None) => restore.run_locally().await,
+        (Method::Kind(restore), None) => restore.run_locally(cluster.interruption.clone()).await,
         (Method::Files(prepared), _) => execute(cluster, &prepared, Some(&snapshot), args).await,
     }?;
     Ok(shortfall)
@@ -170,7 +170,14 @@ async fn execute(
     let restored = match &prepared.work {
         Work::Local(restore) => {
             let backups = instant::Backups::Cluster(cluster.context.dir.clone());
-            restore_locally(restore, &args.files, &backups, format).await
+            restore_locally(
+                restore,
+                &args.files,
+                &backups,
+                format,
+                cluster.interruption.clone(),
+            )
+            .await
         }
         Work::Agent(restore) => {
             confirm::announce(&prepared.resolved, &args.files, format).await?;
@@ -240,6 +247,7 @@ pub(super) async fn restore_locally(
     files: &FileOptions,
     backups: &instant::Backups,
     format: Format,
+    interruption: Interruption,
 ) -> Result<()> {
     let serve = restore
         .is_instant()
@@ -256,7 +264,7 @@ pub(super) async fn restore_locally(
     };
     let (progress, cancel) = (Arc::clone(&options.progress), Arc::clone(&options.cancel));
     // Workers finish their current items. Each file is then complete, absent, or resumable with `--in-place`.
-    crate::signals::cancel_on_signals(&cancel)?;
+    crate::signals::cancel_on_signals(&cancel, interruption)?;
     let mut ticker = Ticker::start(
         // A file restore starts by computing its restore plan; a PostgreSQL restore does not.
         if restore.backup.is_some() {

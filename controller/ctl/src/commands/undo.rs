@@ -64,8 +64,8 @@ enum Kind {
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &UndoArgs) -> Result<()> {
-    let preparing = prepare_with(cluster, args, |args| {
-        crate::signals::cancel_on_signals(&args.cancel)
+    let preparing = prepare_with(cluster, args, |cluster, args| {
+        crate::signals::cancel_on_signals(&args.cancel, cluster.interruption.clone())
     });
     let prepared = in_phase("prepare", &args.source, preparing).await?;
     let format = args.output.output;
@@ -107,7 +107,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &UndoArgs) -> Result<()> {
 
 /// Finds the changes of the event, without changing the target.
 pub(crate) async fn prepare(cluster: &Cluster, args: &UndoArgs) -> Result<Prepared> {
-    let preparing = prepare_with(cluster, args, |_| Ok(()));
+    let preparing = prepare_with(cluster, args, |_, _| Ok(()));
     in_phase("prepare", &args.source, preparing).await
 }
 
@@ -115,14 +115,14 @@ pub(crate) async fn prepare(cluster: &Cluster, args: &UndoArgs) -> Result<Prepar
 async fn prepare_with(
     cluster: &Cluster,
     args: &UndoArgs,
-    on_start: fn(&UndoArgs) -> Result<()>,
+    on_start: fn(&Cluster, &UndoArgs) -> Result<()>,
 ) -> Result<Prepared> {
     let (order, conflicts) = (order_of(args)?, conflicts_path(args)?);
     let description = args
         .into
         .as_ref()
         .map(|_| format!("undo of {} in {}", order.selection(), args.source));
-    on_start(args)?;
+    on_start(cluster, args)?;
     let kind = match (args.events.first(), &args.into) {
         (Some(EventId::Transaction(_)), None) => {
             return Err(

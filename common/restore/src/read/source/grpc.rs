@@ -4,7 +4,7 @@
 //! Direct reads are safe, because every blob is verified when it is opened. They avoid two sockets and their
 //! encryption, which cost as much as decompression.
 
-use super::{BlobSource, Fetched, interruption::unless_interrupted};
+use super::{BlobSource, Fetched, Interruption};
 use crate::{RestoreError, Result, bounds::CALLS_IN_FLIGHT};
 use async_trait::async_trait;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -48,6 +48,7 @@ pub struct GrpcSource {
     vault: VaultId,
     /// How long the controllers may be unreachable before a fetch fails.
     outage_max: Duration,
+    interruption: Interruption,
     /// The start and the latest message of the failures since the last call that succeeded.
     failures: Mutex<Option<(Instant, String)>>,
     local_store: Option<DirStore>,
@@ -84,6 +85,7 @@ impl GrpcSource {
             next_client: AtomicUsize::new(0),
             vault,
             outage_max: INTERRUPTION_MAX,
+            interruption: Interruption::default(),
             failures: Mutex::default(),
             local_store: None,
             local_store_failed: AtomicBool::new(false),
@@ -104,6 +106,13 @@ impl GrpcSource {
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
         self.outage_max = interruption;
+        self
+    }
+
+    /// Lets `interruption` end the fetches and their retries.
+    #[must_use]
+    pub fn until(mut self, interruption: &Interruption) -> Self {
+        self.interruption = interruption.clone();
         self
     }
 
@@ -168,12 +177,12 @@ impl GrpcSource {
         // The limit counts from the first failure, so that a slow call is also retried.
         let mut backoff = None;
         loop {
-            match unless_interrupted(call()).await {
+            match self.interruption.run(call()).await {
                 Err(RestoreError::Fetch(fault)) => {
                     self.record_failure(&fault);
                     let backoff = backoff
                         .get_or_insert_with(|| Backoff::within(self.outage_max).at_most(RETRY_DELAY_MAX));
-                    if !unless_interrupted(backoff.retry_after(&fault).map(Ok)).await? {
+                    if !self.interruption.run(backoff.retry_after(&fault).map(Ok)).await? {
                         return Err(RestoreError::Fetch(fault));
                     }
                     tracing::warn!(error = %fault, "a fetch failed; retrying");

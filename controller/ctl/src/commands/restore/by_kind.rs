@@ -23,7 +23,7 @@ use holdfast_kind::restore::Restore;
 use holdfast_net::trace::in_phase;
 use holdfast_proto::v1;
 use holdfast_restore::{
-    RestoreError, RestoreOptions, Snapshot,
+    Interruption, RestoreError, RestoreOptions, Snapshot,
     client::{self, Prepared},
     files::Aside,
     replay::{ReplayOptions, StreamReplay},
@@ -430,12 +430,12 @@ impl KindRestore {
             .map_err(Fault::from)
     }
 
-    pub(in super::super) async fn run_locally(&self) -> Result<()> {
+    pub(in super::super) async fn run_locally(&self, interruption: Interruption) -> Result<()> {
         let (options, format) = (self.options(), self.format);
         confirm::announce(&self.resolved, &self.files, format).await?;
         *self.printed.lock() = Some(Vec::new());
         // After a signal, the restorer still has to stop its temporary server.
-        crate::signals::cancel_on_signals(&options.cancel)?;
+        crate::signals::cancel_on_signals(&options.cancel, interruption)?;
         let ticker = Ticker::start("restore", Arc::clone(&options.progress));
         let outcome = self.run(options).await;
         ticker.stop().await;

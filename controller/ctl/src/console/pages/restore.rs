@@ -22,6 +22,7 @@ use axum::{
     routing::{get, post},
 };
 use fields::Fields;
+use holdfast_restore::Interruption;
 use minijinja::context;
 use std::sync::Arc;
 
@@ -46,7 +47,10 @@ async fn show_form(page: Page, Query(fields): Query<Fields>) -> Reply {
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
     let completed = fields.clone().completed();
-    match Box::pin(preview::create(&page.cluster().for_request(), &completed)).await {
+    let mut cluster = page.cluster().for_request();
+    // Cancelling this restore must not affect other requests.
+    cluster.interruption = Interruption::default();
+    match Box::pin(preview::create(&cluster, &completed)).await {
         Ok(preview) => page.redirect(&format!("/restore/{}", runs.add(preview))),
         // The form is shown again with the user's input.
         Err(fault) => {

@@ -121,7 +121,7 @@ fn submitted(answer: Result<JobId>, pending: &Pending) -> State {
 /// Interrupts the restore that runs in this process, and gives it time to finish the files that it is writing.
 pub(in crate::console) async fn stop(runs: &Runs) {
     let Some(controls) = runs.running() else { return };
-    controls.cancel.store(true, Relaxed);
+    controls.interruption.cancel(&controls.cancel);
     if controls.is_starting_server.load(Relaxed) {
         message!(
             "warning: the server in {} is still recovering, and continues to run",
@@ -217,7 +217,7 @@ fn replaces_same_files(previewed: &Plan, current: &Plan) -> bool {
 
 pub(super) async fn cancel(cluster: &Cluster, state: State) -> Result<()> {
     match state {
-        State::Running(controls) => controls.cancel.store(true, Relaxed),
+        State::Running(controls) => controls.interruption.cancel(&controls.cancel),
         State::Submitted(job) => {
             cluster.cancel_job(job).await?;
         }

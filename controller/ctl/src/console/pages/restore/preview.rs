@@ -33,7 +33,7 @@ use holdfast_core::{Fault, Result};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, find_recovery_path};
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
-use holdfast_restore::{RestoreOptions, Snapshot, plan::Plan, shown};
+use holdfast_restore::{Interruption, RestoreOptions, Snapshot, plan::Plan, shown};
 use minijinja::{Value, context, value::Serde};
 use std::sync::Arc;
 
@@ -43,6 +43,8 @@ const LISTED_PATHS_MAX: usize = 20;
 /// A restore that is ready to start.
 pub(super) struct Preview {
     pub(super) task: Task,
+    /// Ends the fetches of the task.
+    pub(super) interruption: Interruption,
     pub(super) args: RestoreArgs,
     /// The directory or server that receives the data.
     pub(super) destination: String,
@@ -107,6 +109,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
     Ok(Preview {
         args,
         task,
+        interruption: cluster.interruption.clone(),
         destination,
         view,
     })

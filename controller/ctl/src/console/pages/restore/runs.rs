@@ -3,7 +3,7 @@
 use super::{preview::Preview, task::Task};
 use crate::rows::JobRow;
 use holdfast_core::{ErrorKind, Fault, JobId, Result, fault::not_found};
-use holdfast_restore::Progress;
+use holdfast_restore::{Interruption, Progress};
 use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use std::{
@@ -45,6 +45,7 @@ pub(super) struct Controls {
     pub(super) is_resumable: bool,
     pub(super) progress: Arc<Progress>,
     pub(super) cancel: Arc<AtomicBool>,
+    pub(super) interruption: Interruption,
     pub(super) is_starting_server: Arc<AtomicBool>,
 }
 
@@ -104,6 +105,7 @@ impl Runs {
         let controls = Controls {
             target: pending.destination.clone(),
             is_resumable: matches!(pending.task, Task::Files(..)),
+            interruption: pending.interruption.clone(),
             ..Controls::default()
         };
         run.state = match pending.task.is_local() {

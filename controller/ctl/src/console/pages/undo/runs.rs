@@ -12,6 +12,7 @@ use holdfast_core::{
     message,
 };
 use holdfast_job::undo::Report;
+use holdfast_restore::Interruption;
 use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use std::{
@@ -47,6 +48,7 @@ struct Run {
     prepared: Option<Arc<Prepared>>,
     is_working: bool,
     cancel: Arc<AtomicBool>,
+    interruption: Interruption,
 }
 
 impl Run {
@@ -65,7 +67,7 @@ impl Runs {
     /// Starts a preview, and returns its number. Earlier previews expire, because each can occupy much disk space.
     pub(super) fn preview(
         self: &Arc<Self>,
-        cluster: Cluster,
+        mut cluster: Cluster,
         args: UndoArgs,
         request: Value,
     ) -> Result<usize> {
@@ -77,6 +79,8 @@ impl Runs {
         runs.values_mut().for_each(Run::expire);
         let id = runs.last_key_value().map_or(1, |(last, _)| last + 1);
         runs.retain(|other, _| id - other < RUNS_MAX);
+        // Cancelling this undo must not affect other requests.
+        cluster.interruption = Interruption::default();
         let run = Run {
             request,
             state: "preparing",
@@ -84,6 +88,7 @@ impl Runs {
             prepared: None,
             is_working: true,
             cancel: Arc::clone(&args.cancel),
+            interruption: cluster.interruption.clone(),
         };
         runs.insert(id, run);
         self.spawn(id, cluster, async move |cluster| {
@@ -103,13 +108,14 @@ impl Runs {
     }
 
     /// Starts the undo of a preview. Does nothing unless the preview can be confirmed; the run's page shows why.
-    pub(super) fn commit(self: &Arc<Self>, cluster: Cluster, id: usize) -> Result<()> {
+    pub(super) fn commit(self: &Arc<Self>, mut cluster: Cluster, id: usize) -> Result<()> {
         let mut runs = self.0.lock();
         let run = find(&mut runs, id)?;
         let Some(prepared) = run.prepared.take() else {
             return Ok(());
         };
         (run.state, run.result, run.is_working) = ("running", context! {}, true);
+        cluster.interruption = run.interruption.clone();
         self.spawn(id, cluster, async move |cluster| {
             let outcome = Box::pin(prepared.run(cluster, true)).await;
             let report = match outcome {
@@ -163,7 +169,7 @@ impl Runs {
     pub(super) fn cancel(&self, id: usize) -> Result<()> {
         let mut runs = self.0.lock();
         let run = find(&mut runs, id)?;
-        run.cancel.store(true, Relaxed);
+        run.interruption.cancel(&run.cancel);
         run.expire();
         Ok(())
     }
@@ -193,7 +199,7 @@ impl Runs {
     /// Interrupts the work in progress, waits for it, and removes the files of the previews.
     pub(in crate::console) async fn stop(&self) {
         for run in self.0.lock().values().filter(|run| run.is_working) {
-            run.cancel.store(true, Relaxed);
+            run.interruption.cancel(&run.cancel);
             if run.state == "running" {
                 message!("warning: an undo was interrupted; preview it again to see what remains to be done");
             }
