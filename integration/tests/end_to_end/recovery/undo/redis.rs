@@ -83,6 +83,13 @@ fn refusals_change_nothing(cluster: &Cluster, server: &Server, twin: &Server, fi
         .ok()
         .json();
     assert_reports(undo(cluster, server, first, "--skip-conflicts"), INVALID, "--yes");
+    server.run("ACL SETUSER default -publish");
+    assert_reports(
+        undo(cluster, server, first, "--yes --skip-conflicts"),
+        code(ErrorKind::Denied),
+        "holdfast:undo",
+    );
+    server.run("ACL SETUSER default +publish");
     assert_eq!(server.digest(), damaged);
     preview
 }

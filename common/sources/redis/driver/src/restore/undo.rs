@@ -54,6 +54,8 @@ const PAYLOAD_TRAILER_LEN: usize = 10;
 const RECREATED: &str = "recreated, and keeps its new value";
 const COUNTER: &str = "recreated, and is a number below its old value";
 const SUPERSEDED: &str = "recreated between two flushes, so its older value is not restored";
+/// What to do if the target rejects a marker.
+const PUBLISH_ADVICE: &str = "nothing was changed; an undo needs `PUBLISH` on the channel `holdfast:undo`";
 
 /// The parameters of an undo.
 #[derive(Clone)]
@@ -185,6 +187,10 @@ fn integer_in(payload: &[u8]) -> Option<i32> {
     }
 }
 
+fn publish(target: &mut Target, marker: &str) -> Result<(), RedisError> {
+    target.connections[0].query(cmd("PUBLISH").arg(UNDO_CHANNEL).arg(marker))
+}
+
 fn no_flush() -> RestoreError {
     RedisError::not_found("the stored replication stream has no such event").into()
 }
@@ -211,6 +217,10 @@ struct Undo<'u> {
 impl Undo<'_> {
     fn run(mut self, job: &mut RestoreJob<'_>) -> Result<Undone> {
         self.connect()?;
+        if self.commit {
+            // An unmarked event would be suggested for another undo, so an empty marker tests the permission.
+            publish(&mut self.connect()?, "").map_err(|error| error.with_advice(PUBLISH_ADVICE))?;
+        }
         let (flushes, database) = self.find_flushes(job)?;
         // The newest value of a key takes precedence.
         for flush in flushes.iter().rev() {
@@ -224,9 +234,14 @@ impl Undo<'_> {
                 return Err(RedisError::new(error.kind(), message).into());
             }
         }
-        let marked = if self.commit { self.mark(&flushes) } else { Ok(()) };
+        if self.commit {
+            self.mark(&flushes).map_err(|error| {
+                let message =
+                    format!("{error}; the keys were restored, but the event is not marked as undone");
+                RedisError::new(error.kind(), message)
+            })?;
+        }
         let notes = [
-            marked.err().map(|error| format!("`events` will not show this undo: {error}")),
             (self.counters > 0).then(|| {
                 let keys = count_of(self.counters, "recreated key");
                 format!("found {keys} with a number below the old one; if it generates IDs, raise it before you use \
@@ -253,7 +268,7 @@ impl Undo<'_> {
         let mut target = self.connect()?;
         for flush in flushes {
             if let Some(marker) = Undos::marker_of_result(EventId::Redis(*flush), restored, is_complete) {
-                target.connections[0].query::<()>(cmd("PUBLISH").arg(UNDO_CHANNEL).arg(marker))?;
+                publish(&mut target, &marker)?;
             }
         }
         Ok(())
