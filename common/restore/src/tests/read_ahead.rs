@@ -1,5 +1,6 @@
 //! Tests of restores that read ahead. A store in memory counts as remote.
 
+use super::round_trips::restore_remotely;
 use crate::{RestoreOptions, bounds::STEP_BYTES_AHEAD, restore, testing::*};
 use holdfast_core::{SnapshotId, StoreId};
 use holdfast_store::MemStore;
@@ -21,21 +22,8 @@ fn tree(dirs: usize) -> Item {
 #[tokio::test]
 async fn repeated_content_is_fetched_once() {
     let item = tree(15);
-    let (snapshot, counts) = counted(&mut Repo::new(), &[("/t", item.clone())]).await;
-    counts.is_remote.store(true, Relaxed);
-    let to = tempfile::tempdir().unwrap();
-    restore(&snapshot, to.path(), RestoreOptions::default())
-        .await
-        .unwrap();
-    assert_same(&to.path().join("t/14"), &subdirectory(&item, "14"));
+    let counts = restore_remotely(&item).await;
     assert_eq!(counts.data.load(Relaxed), 10 + 15 * 90);
-}
-
-fn subdirectory(item: &Item, name: &str) -> Item {
-    let Item::Dir(_, items) = item else {
-        panic!("the item is not a directory");
-    };
-    items[name.as_bytes()].clone()
 }
 
 #[tokio::test]
@@ -50,15 +38,7 @@ async fn files_are_written_while_the_walk_continues() {
         (n.to_string().into_bytes(), Item::Dir(0o755, items.collect()))
     };
     let item = Item::Dir(0o755, (0..8).map(directory).collect());
-    let (snapshot, counts) = counted(&mut Repo::new(), &[("/t", item.clone())]).await;
-    counts.is_remote.store(true, Relaxed);
-    let to = tempfile::tempdir().unwrap();
-    restore(&snapshot, to.path(), RestoreOptions::default())
-        .await
-        .unwrap();
-    for name in ["0", "7"] {
-        assert_same(&to.path().join("t").join(name), &subdirectory(&item, name));
-    }
+    let counts = restore_remotely(&item).await;
     assert_eq!(counts.data.load(Relaxed), 9);
 }
 

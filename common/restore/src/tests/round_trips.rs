@@ -78,6 +78,18 @@ pub(super) async fn assert_scales(size: usize, requests: impl AsyncFn(usize) -> 
     );
 }
 
+/// Restores an item from a store that counts as remote, and verifies the result.
+pub(super) async fn restore_remotely(item: &Item) -> Arc<Counts> {
+    let (snapshot, counts) = counted(&mut Repo::new(), &[("/t", item.clone())]).await;
+    counts.is_remote.store(true, Relaxed);
+    let to = tempfile::tempdir().unwrap();
+    restore(&snapshot, to.path(), RestoreOptions::default())
+        .await
+        .unwrap();
+    assert_same(&to.path().join("t"), item);
+    counts
+}
+
 async fn walked_paths(snapshot: &Snapshot) -> Vec<String> {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&seen);
@@ -231,15 +243,7 @@ async fn a_scan_for_deletions_takes_few_requests() {
 #[tokio::test]
 async fn a_restore_takes_few_requests() {
     assert_scales(15, async |branches| {
-        let item = tree(branches, 0);
-        let (snapshot, counts) = counted(&mut Repo::new(), &[("/t", item.clone())]).await;
-        counts.is_remote.store(true, Relaxed);
-        let to = tempfile::tempdir().unwrap();
-        restore(&snapshot, to.path(), RestoreOptions::default())
-            .await
-            .unwrap();
-        assert_same(&to.path().join("t"), &item);
-        counts.requests.load(Relaxed)
+        restore_remotely(&tree(branches, 0)).await.requests.load(Relaxed)
     })
     .await;
 }
