@@ -4,7 +4,7 @@
 use super::{
     Arrival, Overlay,
     deferred_file::{read_up_to, try_read},
-    operations::{Caller, NewEntry},
+    operations::{Caller, NewEntry, Purpose},
     page_map::PAGE,
     replies::{LIFETIME, attributes, errno, file_type, node_type, reply_empty, reply_entry, reply_written},
 };
@@ -298,7 +298,7 @@ impl Filesystem for OverlayFs {
         let opened = self
             .create_entry(owner, parent, name, &new)
             .and_then(|(ino, metadata)| {
-                self.overlay.open(ino)?;
+                self.overlay.open(ino, Purpose::Write)?;
                 if mode & OWNER_ACCESS == OWNER_ACCESS {
                     return Ok(attributes(ino, &metadata));
                 }
@@ -348,13 +348,17 @@ impl Filesystem for OverlayFs {
         );
     }
 
-    fn open(&self, _: &Request, INodeNo(ino): INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+    fn open(&self, _: &Request, INodeNo(ino): INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         if let (STATUS_INODE, Some(extras)) = (ino, &self.overlay.extras) {
             let (status, handle) = ((extras.status)(), self.new_handle());
             self.statuses.lock().insert(handle, status);
             return reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO);
         }
-        match self.overlay.open(ino) {
+        let purpose = match flags.acc_mode() {
+            fuser::OpenAccMode::O_RDONLY => Purpose::Read,
+            _ => Purpose::Write,
+        };
+        match self.overlay.open(ino, purpose) {
             Ok(()) => reply.opened(FileHandle(0), self.open_flags(ino)),
             Err(error) => reply.error(errno(&error)),
         }

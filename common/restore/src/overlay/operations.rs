@@ -98,6 +98,13 @@ pub(super) struct Caller {
     pub gid: u32,
 }
 
+/// Why a file is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Read,
+    Write,
+}
+
 /// A new entry of a directory.
 pub(super) enum NewEntry<'n> {
     /// A regular file, directory, FIFO or socket, and its mode.
@@ -235,11 +242,13 @@ impl Overlay {
         }
     }
 
-    /// Opens a regular file for one more user.
-    pub(super) fn open(&self, ino: u64) -> Result<()> {
+    /// Opens a regular file for one more user. A writer is refused now if its cached writes would fail later.
+    pub(super) fn open(&self, ino: u64, purpose: Purpose) -> Result<()> {
         // After a lost write, even the size of a file may be outdated.
         self.pages.refuse_after_loss()?;
-        if let Some((_, users)) = self.nodes.lock().get(ino).and_then(|node| node.open.as_mut()) {
+        if let Some((file, users)) = self.nodes.lock().get(ino).and_then(|node| node.open.as_mut())
+            && (purpose == Purpose::Read || fs::fcntl_getfl(&**file)?.contains(OFlags::RDWR))
+        {
             *users += 1;
             return Ok(());
         }
@@ -247,12 +256,16 @@ impl Overlay {
         let file = entry
             .open(OFlags::RDWR)
             .or_else(|error| match Errno::from_io_error(&error) {
-                Some(Errno::ACCESS) => entry.open(OFlags::RDONLY),
+                Some(Errno::ACCESS) if purpose == Purpose::Read => entry.open(OFlags::RDONLY),
                 _ => Err(error),
             })?;
         let mut nodes = self.nodes.lock();
         let node = nodes.get(ino).ok_or(Errno::NOENT)?;
-        node.open.get_or_insert((Arc::new(file), 0)).1 += 1;
+        node.open = Some(match node.open.take() {
+            Some((shared, users)) if purpose == Purpose::Read => (shared, users + 1),
+            Some((_, users)) => (Arc::new(file), users + 1),
+            None => (Arc::new(file), 1),
+        });
         Ok(())
     }
 
@@ -286,7 +299,7 @@ impl Overlay {
     }
 
     pub(super) fn set_len(&self, ino: u64, len: u64) -> Result<()> {
-        self.open(ino)?;
+        self.open(ino, Purpose::Write)?;
         let changed = self.file(ino).and_then(|(file, deferred)| match deferred {
             Some(deferred) => deferred.set_len(&self.pages, &file, len),
             None => file.set_len(len),

@@ -7,6 +7,7 @@ use crate::{
     testing::{Repo, dir, file, noise, snapshot},
 };
 use rustix::{
+    fs::{FileType, Mode},
     mount::{MountFlags, UnmountFlags},
     thread::{CapabilitySet, capabilities, set_capabilities},
 };
@@ -15,7 +16,7 @@ use std::{
     io::Write as _,
     os::{
         fd::AsFd as _,
-        unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+        unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     },
     path::PathBuf,
     sync::{
@@ -212,7 +213,7 @@ async fn nothing_is_opened_read_or_synced_after_a_lost_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mount_without_privileges_writes_a_new_read_only_file() {
+async fn a_mount_without_privileges_writes_files_that_were_read_only() {
     let obey_modes = || {
         let mut sets = capabilities(None).unwrap();
         sets.effective.remove(CapabilitySet::DAC_OVERRIDE);
@@ -229,6 +230,17 @@ async fn a_mount_without_privileges_writes_a_new_read_only_file() {
         key.write_all(b"key").unwrap();
         key.sync_all().unwrap();
         assert_eq!(key.metadata().unwrap().mode() & 0o777, 0o400);
+
+        let path = fixture.path.join("server.crt");
+        // Created below the mount, so that the overlay has no writable handle.
+        let below = fixture.overlay.entry(b"server.crt").unwrap();
+        rustix::fs::mknodat(&below.dir, "server.crt", FileType::RegularFile, Mode::RUSR, 0).unwrap();
+        let reader = File::open(&path).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        let mut writer = File::options().write(true).open(&path).unwrap();
+        writer.write_all(b"certificate").unwrap();
+        writer.sync_all().unwrap();
+        assert_eq!(std::io::read_to_string(reader).unwrap(), "certificate");
         assert_eq!(fixture.losses.load(SeqCst), 0);
     })
     .await;
