@@ -208,7 +208,9 @@ pub fn status(dir: &Path) -> Result<Status> {
         });
     }
     let state_dir = read_state(dir).ok().map(|(_, state_dir)| state_dir);
-    let failure = state_dir.as_ref().and_then(diagnosis::failure);
+    let failure = state_dir
+        .as_ref()
+        .and_then(|state_dir| diagnosis::failure(state_dir, dir));
     let error = failure.filter(|_| !is_server_running(dir));
     let phase = if fuse::is_disconnected(dir) || state::is_unfinished(dir) || error.is_some() {
         Phase::Interrupted

@@ -4,11 +4,13 @@
 //! errors are ignored.
 
 use super::state;
+use crate::restore::server::running;
 use holdfast_restore::{Result, shown};
 use rustix::fs::{self, FallocateFlags, OFlags};
 use std::{
     fs::File,
     os::{fd::OwnedFd, unix::fs::FileExt as _},
+    path::Path,
 };
 
 const LOG_FILE: &str = "log";
@@ -51,8 +53,13 @@ pub(super) fn set_failure(state_dir: &OwnedFd, cause: Option<&str>) {
     }
 }
 
-/// Why the last process has failed.
-pub(super) fn failure(state_dir: &OwnedFd) -> Option<String> {
+/// Why the last process has failed, unless a server has been started in `data_dir` since then.
+pub(super) fn failure(state_dir: &OwnedFd, data_dir: &Path) -> Option<String> {
+    let file = state::open(state_dir, FAILURE_FILE, OFlags::RDONLY).ok()?;
+    let failed_at = file.metadata().ok()?.modified().ok()?;
+    if running::last_start(data_dir).is_some_and(|started_at| started_at > failed_at) {
+        return None;
+    }
     let bytes = read_end(state_dir, FAILURE_FILE)?;
     let cause = bytes.split(|byte| *byte == 0).next()?;
     (!cause.is_empty()).then(|| String::from_utf8_lossy(cause).into_owned())

@@ -39,6 +39,12 @@ fn state(dir: BorrowedFd<'_>) -> Option<PidFileState> {
     running_state(&files::read(dir, PID_FILE.as_bytes(), PID_FILE_LEN_MAX).ok()??)
 }
 
+/// When a server was last started in `dir`. Each start rewrites the file with its options.
+pub(crate) fn last_start(dir: &Path) -> Option<std::time::SystemTime> {
+    let options = holdfast_fs::open_file(std::fs::File::open(dir).ok()?, OPTIONS_FILE.0).ok()?;
+    options.metadata().ok()?.modified().ok()
+}
+
 /// Whether [`super::start`] started the last server. Unlike service managers, it passes `data_directory` as an option.
 pub(crate) fn was_started_by_restore(dir: BorrowedFd<'_>) -> bool {
     let options = files::read(dir, OPTIONS_FILE.0, OPTIONS_FILE.1).ok().flatten();
