@@ -18,6 +18,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::{Arc, Weak},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -42,6 +43,8 @@ pub(crate) struct Access {
 pub struct Mount {
     path: PathBuf,
     session: JoinHandle<io::Result<()>>,
+    /// The session's thread owns this handle, so that the connection does not outlast it.
+    device: Weak<OwnedFd>,
 }
 
 impl Mount {
@@ -67,13 +70,24 @@ impl Mount {
             }
             Session::new(filesystem, path, &config).map_err(|error| mount_error(&error))?
         };
+        let device = session.as_fd().try_clone_to_owned();
+        let device = Arc::new(device.map_err(|error| abandon(path, error))?);
         let thread = thread::Builder::new().name("fuse".into());
         Ok(Self {
             path: path.to_owned(),
+            device: Arc::downgrade(&device),
             session: thread
-                .spawn(move || session.run())
+                .spawn(move || {
+                    let _device = device;
+                    session.run()
+                })
                 .map_err(|error| abandon(path, error))?,
         })
+    }
+
+    /// Another handle of the FUSE device. While it is open, requests wait instead of failing if this process dies.
+    pub fn share_device(&self) -> io::Result<OwnedFd> {
+        self.device.upgrade().ok_or(Errno::NOTCONN)?.try_clone()
     }
 
     /// Whether the kernel has released the file system.

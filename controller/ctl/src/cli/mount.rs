@@ -99,4 +99,10 @@ pub(crate) enum InstantCommand {
         #[command(flatten)]
         store: StoreAccessArgs,
     },
+    /// Kill the server if the background process dies; started by that process.
+    #[command(hide = true)]
+    Guard {
+        /// The data directory.
+        dir: PathBuf,
+    },
 }

@@ -79,6 +79,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
             Ok(())
         }
         InstantCommand::Serve { dir, store } => serve(config_dir, dir, &store).await,
+        InstantCommand::Guard { dir } => blocking(move || instant::guard(&dir)).await,
     }
 }
 

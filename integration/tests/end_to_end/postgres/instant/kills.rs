@@ -325,14 +325,31 @@ fn a_full_disk_stops_the_server_and_loses_no_commit() {
     let server = &restored.server;
     pgbench(server, &["--no-vacuum", "--transactions=20"]);
     let settings = server.query(SETTINGS);
-    fill_disk_and_resume(&restored, &disk, "while_fetching");
+    fill_disk_and_resume(&restored, &disk, "while_fetching", || {});
     // The log is readable through the new mount.
     let status = restored.instant("status", &[]).ok().text();
     assert!(status.contains("No space left"), "{status}");
 
     fixture.set_paused(false);
     wait_until_fetched(&restored);
-    fill_disk_and_resume(&restored, &disk, "when_fetched");
+    fill_disk_and_resume(&restored, &disk, "when_fetched", || {
+        // The failure is no longer reported once a service has started the server.
+        let (dir, options) = (server.data(), server.options());
+        let log = dir.join("log");
+        let start = [
+            "start",
+            "--wait",
+            "--options",
+            &options,
+            "--log",
+            log.to_str().unwrap(),
+        ];
+        wait::until("the start", || {
+            (super::tool("pg_ctl", &start, dir).code == 0).then_some(())
+        });
+        let _ = super::tool("pg_ctl", &["stop", "--mode=fast"], dir).ok();
+        assert_eq!(restored.status()["phase"], "finished");
+    });
     assert_eq!(server.query(SETTINGS), settings);
     assert_eq!(server.number(HISTORY_ROWS), 20);
     restored.assert_ordinary();
@@ -344,7 +361,7 @@ fn wait_until_fetched(restored: &Restored) {
     });
 }
 
-fn fill_disk_and_resume(restored: &Restored, disk: &Disk, table: &str) {
+fn fill_disk_and_resume(restored: &Restored, disk: &Disk, table: &str, before_resume: impl FnOnce()) {
     let server = &restored.server;
     let postmaster = postmaster_pid(server.data());
     server.execute(&format!("CREATE TABLE {table} (i int)"));
@@ -363,6 +380,7 @@ fn fill_disk_and_resume(restored: &Restored, disk: &Disk, table: &str) {
     assert_eq!(status["phase"], "interrupted");
     assert!(status["error"].to_string().contains("No space left"), "{status}");
     drop(filler);
+    before_resume();
 
     let _ = restored.instant("resume", &[]).ok();
     let rows = server.number(&format!("SELECT count(*) FROM {table}"));
@@ -380,10 +398,13 @@ fn a_kill_after_the_fetch_is_resumed_with_the_same_settings() {
     let settings = server.query(SETTINGS);
     fixture.set_paused(false);
     wait_until_fetched(&restored);
+    let postmaster = postmaster_pid(&dir);
     kill(&restored.status()["pid"]);
     wait::until("the kill", || {
         (restored.status()["phase"] == "interrupted").then_some(())
     });
+    // An idle server would not notice the dead mount.
+    wait::until("the server to exit", || (!is_alive(&postmaster)).then_some(()));
 
     let _ = restored.instant("resume", &[]).ok();
     assert_eq!(server.query(SETTINGS), settings);

@@ -75,6 +75,12 @@ pub enum InstantCommand {
         #[arg(long = "controller")]
         controllers: Vec<String>,
     },
+    /// Kill the server if the background process dies; started by that process.
+    #[command(hide = true)]
+    Guard {
+        /// The data directory.
+        dir: PathBuf,
+    },
 }
 
 pub async fn run(command: InstantCommand, tables: Tables) -> Result<()> {
@@ -111,6 +117,7 @@ pub async fn run(command: InstantCommand, tables: Tables) -> Result<()> {
             state_dir,
             controllers,
         } => serve(dir, &state_dir, &controllers).await,
+        InstantCommand::Guard { dir } => blocking(move || instant::guard(&dir)).await,
     }
 }
 

@@ -11,12 +11,14 @@ mod control;
 pub(super) mod deferred;
 mod diagnosis;
 mod gate;
+mod guard;
 pub(super) mod promotion;
 mod registry;
 pub(super) mod served;
 pub(super) mod state;
 
 pub use control::{Phase, Status, finish, launch, resume, snapshot_of, status, stop, wait_until_fetched};
+pub use guard::guard;
 pub use registry::Record;
 pub use served::serve;
 

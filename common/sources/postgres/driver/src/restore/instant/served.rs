@@ -4,7 +4,7 @@ use super::{
     control::{LiveStatus, Phase, Status},
     deferred, diagnosis,
     gate::WalGate,
-    promotion,
+    guard, promotion,
     state::{self, State},
 };
 use crate::{
@@ -195,6 +195,14 @@ impl Served {
         self.overlays[0].root.as_fd()
     }
 
+    fn start_guard(&self) -> Result<()> {
+        let dir = &self.state.trees[0].dir;
+        let device = self.mounts[0].share_device();
+        device
+            .and_then(|device| guard::spawn(dir, device))
+            .map_err(io_error("start the guard of", dir))
+    }
+
     /// Fetches all missing pages on another thread, which ends when they are durable.
     fn start_filling(&self) -> thread::JoinHandle<()> {
         let overlay = Arc::clone(&self.overlays[0]);
@@ -350,7 +358,7 @@ pub fn serve(dir: &Path, snapshot: &Snapshot, should_stop: impl Fn() -> bool) ->
 
     let served = Served::mount(dir, snapshot)?;
     diagnosis::set_failure(&served.state_dir, None);
-    let outcome = served.run(should_stop);
+    let outcome = served.start_guard().and_then(|()| served.run(should_stop));
     // A server with `fsync = off` has not synced its writes, so their page maps are not saved yet.
     let saved = served.overlays[0].sync().map_err(io_error("sync", dir));
     let Err(error) = outcome.and(saved) else {
