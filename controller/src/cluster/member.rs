@@ -34,7 +34,7 @@ use crate::{
     error::{Error, Result},
     index::ChunkIndex,
     raft::{Catalog, machine::Machine, storage::LogStore},
-    secrets::SettingsKeys,
+    secrets::{ChannelSource, SettingsKeys},
     startup::certificate::Certificates,
     storage::ingest::reserve_of,
     stream_tail::TailSummary,
@@ -79,6 +79,8 @@ pub struct LocalMember {
     pub(super) copy: Arc<LocalCopy>,
     pub(super) credentials: Credentials,
     pub(super) settings_keys: Arc<SettingsKeys>,
+    /// Its clones share the failures of deliveries.
+    pub(super) channels: ChannelSource,
     pub(super) state: Mutex<State>,
     /// The version of the peer list (`Directory`) that was last saved to the member file. Locked during a refresh.
     pub(super) saved_version: Mutex<u64>,

@@ -30,7 +30,7 @@ use crate::{
     error::{Error, Result, from_net_error},
     index::{ChunkIndex, IndexOptions},
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
-    secrets::SettingsKeys,
+    secrets::{ChannelSource, SettingsKeys},
     startup::{
         bucket_file,
         check::identity,
@@ -130,6 +130,9 @@ pub(crate) async fn open(
         .map(|size| size.0);
     // A witness has no store directory, and never receives a stream tail, so the data directory is used instead.
     let tails = StreamTails::load(store.directory().unwrap_or(&config.data_dir), &config.data_dir)?;
+    let settings_keys = Arc::new(SettingsKeys::load(dir)?);
+    let channels = ChannelSource::from(Arc::new(config.notify.clone()))
+        .with_stored(catalog.view(), Arc::clone(&settings_keys));
     let member = Arc::new(LocalMember {
         name: member_file.name,
         config: config.clone(),
@@ -147,7 +150,8 @@ pub(crate) async fn open(
         catalog,
         peers,
         credentials,
-        settings_keys: Arc::new(SettingsKeys::load(dir)?),
+        settings_keys,
+        channels,
         state: Default::default(),
         saved_version: member_file.directory.version.into(),
         clients: Default::default(),

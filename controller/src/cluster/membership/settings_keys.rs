@@ -47,8 +47,7 @@ impl LocalMember {
 
     /// The configured and the stored notification channels.
     pub(crate) fn channels(&self) -> ChannelSource {
-        ChannelSource::from(Arc::new(self.config.notify.clone()))
-            .with_stored(self.catalog.view(), self.settings_keys())
+        self.channels.clone()
     }
 
     /// Returns the keys for encrypting a new secret, once they are on as many members as a backup must be.
