@@ -10,7 +10,11 @@ use super::{
     restore::{open_source, preview_and_restore},
     undo,
 };
-use holdfast_integration::harness::{Cluster, Options, browser::Browser, console::Console, redis::Server};
+use holdfast_integration::{
+    harness::{Cluster, Options, browser::Browser, console::Console, http_mock, redis::Server},
+    wait,
+};
+use std::fs;
 
 const SOURCE: &str = "cache1/sessions";
 
@@ -87,6 +91,8 @@ fn an_administrator_adds_a_host_and_restores_redis() {
     assert_eq!(server.query::<String>("GET cart"), "full");
 
     configure_copies_and_retention(&cluster, &browser);
+    a_refusal_of_bucket_keys_names_no_file(&browser);
+    a_user_that_cannot_write_is_pointed_to_undo(&mut cluster, &browser, &server, &time);
 }
 
 fn a_refused_restore_of_keys_points_to_undo(browser: &Browser, time: &str) {
@@ -106,9 +112,55 @@ fn a_refused_restore_of_keys_points_to_undo(browser: &Browser, time: &str) {
     browser.wait_for_text("to revert a flush, use Undo");
 }
 
+/// `allow_restore` is set as advised, but the server's user is like the one that `protect` creates.
+fn a_user_that_cannot_write_is_pointed_to_undo(
+    cluster: &mut Cluster,
+    browser: &Browser,
+    server: &Server,
+    time: &str,
+) {
+    const AGENT: &str = "cache1";
+    const SECTION: &str = "[redis.sessions]";
+    cluster.kill_agent(AGENT);
+    wait::until("the agent to disconnect", || {
+        (!cluster.is_connected(AGENT)).then_some(())
+    });
+    let (config, scratch) = (&cluster.agent(AGENT).config, cluster.dir().join("scratch"));
+    let text = fs::read_to_string(config).unwrap();
+    let text = text.replace(SECTION, &format!("{SECTION}\nallow_restore = true"));
+    fs::write(config, format!("scratch = {scratch:?}\n{text}")).unwrap();
+    server.run("ACL SETUSER default -@all +info +psync +replconf +acl|list +config|get");
+    cluster.start_agent(AGENT, None);
+    cluster.wait_connected(AGENT);
+
+    a_refused_restore_of_keys_points_to_undo(browser, time);
+    browser.wait_for("//section[@role='alert']//p[contains(., 'NOPERM')][contains(., 'use Undo')]");
+}
+
+/// The form takes the keys themselves, so its user has no credentials file.
+fn a_refusal_of_bucket_keys_names_no_file(browser: &Browser) {
+    let port = http_mock::serve(|_| {
+        let refusal = http_mock::response(403, "<Error><Code>InvalidAccessKeyId</Code></Error>");
+        http_mock::with_header(refusal, "x-amz-request-id: 1")
+    });
+    browser.press("Settings");
+    browser.press("New store");
+    browser.press("S3");
+    browser.wait_for_text("Secret access key");
+    browser.fill("name", "offsite");
+    browser.fill("location", "s3://backups/holdfast");
+    browser.fill("endpoint", &format!("http://127.0.0.1:{port}"));
+    browser.fill("region", "us-east-1");
+    browser.fill("access_key_id", "unknown");
+    browser.fill("secret", "d3Jvbmch");
+    browser.press("Preview change");
+    browser.wait_for("//*[@role='alert'][contains(., 'check the keys')]");
+    browser.assert_absent("//main[contains(., 'credentials file')]");
+}
+
 fn configure_copies_and_retention(cluster: &Cluster, browser: &Browser) {
     let disk = cluster.dir().join("second-disk");
-    std::fs::create_dir(&disk).unwrap();
+    fs::create_dir(&disk).unwrap();
     browser.press("Settings");
     browser.press("New store");
     browser.press("S3");

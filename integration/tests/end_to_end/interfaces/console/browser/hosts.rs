@@ -17,6 +17,7 @@ pub(super) fn a_host_is_lost(cluster: &mut Cluster, browser: &Browser) {
     cluster.apply_source(&source, &root);
     let _ = cluster.backup(&source).ok();
     a_filter_names_a_complete_host(browser);
+    a_missing_permission_is_named(browser, &source);
 
     fs::remove_dir_all(&root).unwrap();
     open_source(browser, &source);
@@ -56,6 +57,17 @@ fn a_filter_names_a_complete_host(browser: &Browser) {
     browser.wait_for(&format!(
         "//tbody[.//a='web1/uploads'][not(contains(., '{HOST}'))]"
     ));
+}
+
+/// The host does not allow restores to the source's directory.
+fn a_missing_permission_is_named(browser: &Browser, source: &str) {
+    open_source(browser, source);
+    browser.press("Restore");
+    browser.press("To the original location");
+    browser.wait_for("//a[@aria-current][.='To the original location']");
+    browser.press("Preview restore");
+    browser
+        .wait_for("//section[@role='alert']//pre[contains(., 'protect files --name data --allow-in-place')]");
 }
 
 fn a_deleted_host_can_be_recovered(cluster: &Cluster, browser: &Browser) {

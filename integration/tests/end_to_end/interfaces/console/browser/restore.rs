@@ -20,6 +20,7 @@ fn an_operator_restores_a_file_a_directory_and_a_database() {
     restore_files(&mut database.cluster, &browser);
     undo::two_tables_are_undone_one_at_a_time(&database, &browser);
     recover_database(&database, &browser);
+    an_overlapping_source_can_be_omitted(&database, &browser);
 }
 
 pub(super) fn open_source(browser: &Browser, source: &str) {
@@ -102,6 +103,26 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
         &tree::read(&finance),
         &tree::read(&target),
     );
+}
+
+/// A file source inside the data directory prevents the host's recovery until it is omitted.
+fn an_overlapping_source_can_be_omitted(database: &Archiving, browser: &Browser) {
+    const NOTES: &str = "db1/notes";
+    let root = database.server.data().join("notes");
+    fs::create_dir(&root).unwrap();
+    fs::write(root.join("file"), "content").unwrap();
+    database.cluster.apply_source(NOTES, &root);
+    let _ = database.cluster.backup(NOTES).ok();
+
+    browser.press("Hosts");
+    browser.click("//a[@aria-label='Recover db1']");
+    browser.wait_for_text(&format!("{SOURCE} and {NOTES} both have data in"));
+    browser.wait_for_text(&format!("add --omit {SOURCE} or --omit {NOTES}"));
+    browser.wait_for("//label[input/@name='omit']//code[.='--omit']");
+    browser.fill("omit", NOTES);
+    browser.press("Preview again");
+    browser.wait_for(&format!("//pre[contains(., 'host recover db1 --omit {NOTES}')]"));
+    browser.wait_for(&format!("//tbody[count(tr) = 1]/tr[td[1]='{SOURCE}']"));
 }
 
 fn recover_database(database: &Archiving, browser: &Browser) {
