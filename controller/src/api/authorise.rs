@@ -77,7 +77,7 @@ impl Authorizer for CatalogAuthorizer {
         let user = self.0.user_of(&actor_of(identity));
         let user = user.map_err(|error| Fault::new(ErrorKind::Unavailable, error.to_string()))?;
         rules::check(identity, user.as_ref(), path)
-            .inspect_err(|fault| tracing::info!(%fault, "refused a call"))
+            .inspect_err(|fault| tracing::info!(path, %fault, "refused a call"))
     }
 }
 

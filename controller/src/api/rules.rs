@@ -231,7 +231,7 @@ const SERVICES: &[(&str, &[Rule])] = &[
 /// Checks a call to `path`, which has the form `/SERVICE/METHOD`. `user` is the caller's catalog record, if the caller
 /// is a user.
 pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Result<(), Fault> {
-    let Some((method, callers, vault_access)) = rule(path) else {
+    let Some((_, callers, vault_access)) = rule(path) else {
         // Clients detect an older controller by the status UNIMPLEMENTED.
         let fault = Fault::new(
             ErrorKind::Unsupported,
@@ -247,8 +247,8 @@ pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Res
         return Ok(());
     };
     let action = match callers {
-        DataReaders => format!("read backup data ({method})"),
-        _ => format!("call {method}"),
+        DataReaders => "read backup data",
+        _ => "perform this operation",
     };
     let text = format!("{} is not permitted to {action}: {reason}", identity.actor());
     Err(Fault::new(ErrorKind::Denied, text))

@@ -123,6 +123,9 @@ pub(super) fn every_rpc_has_a_rule_for_every_role(cluster: &Cluster) {
                     && status
                         .as_ref()
                         .is_some_and(|status| status.message().contains("not permitted to"));
+                if let Some(refusal) = status.as_ref().filter(|_| is_refused) {
+                    assert!(!refusal.message().contains(*method), "{refusal:?}");
+                }
                 if code == Some(Code::Unimplemented) {
                     mismatches.push(format!("{service}/{method} has no rule"));
                 } else if is_refused == is_allowed(role, *is_limited, service, method) {
