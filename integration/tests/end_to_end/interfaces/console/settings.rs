@@ -120,9 +120,33 @@ fn a_bucket_is_added_without_showing_its_key(cluster: &Cluster, console: &Consol
     let _ = apply(console, &form, &[("bandwidth", "20MiB/s")]);
     let store = document(cluster, "stores", "cloud");
     assert!(store["offsite"] == true && store["capacity"] == "1TiB" && store["bandwidth"] == "20MiB/s");
+
+    // A virtual-hosted endpoint already names the bucket.
+    let bucket_url = format!("{endpoint}/backups");
+    let virtual_hosted = [
+        ("endpoint", bucket_url.as_str()),
+        ("virtual_hosted", "on"),
+        ("access_key_id", "tester"),
+        secret,
+    ];
+    let edited = proceed(
+        console,
+        &console.get("/settings/store?edit=cloud"),
+        &virtual_hosted,
+    )
+    .shows(&["store credentials cloud", "--virtual-hosted"]);
+    let _ = proceed(console, &edited, &[]).shows(APPLIED);
+    let stores = cluster
+        .ctl(["get", "stores", "-o", "json"])
+        .ok()
+        .json()
+        .to_string();
+    assert!(stores.contains("virtual_hosted"), "{stores}");
+    assert!(!preview.html().contains("--virtual-hosted"));
     for page in [
         refused,
         preview,
+        edited,
         form,
         console.get("/settings").shows(&[&location]),
     ] {

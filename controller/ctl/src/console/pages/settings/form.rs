@@ -140,7 +140,14 @@ impl Input {
     /// A bucket's new credentials, if any of their fields is filled in.
     pub(super) fn credentials(&self) -> Option<BucketCredentials> {
         let field = |name| self.get(name).trim().to_owned();
-        let names = ["endpoint", "access_key_id", "region", "account", SECRET];
+        let names = [
+            "endpoint",
+            "access_key_id",
+            "region",
+            "account",
+            "virtual_hosted",
+            SECRET,
+        ];
         names
             .iter()
             .any(|name| !self.get(name).is_empty())
@@ -148,6 +155,7 @@ impl Input {
                 endpoint: field("endpoint"),
                 access_key_id: field("access_key_id"),
                 region: field("region"),
+                virtual_hosted: !self.get("virtual_hosted").is_empty(),
                 account: field("account"),
                 secret: field(SECRET).into(),
                 ..BucketCredentials::default()

@@ -133,6 +133,7 @@ fn credentials_command(store: &StoreDocument, credentials: &BucketCredentials, i
     command.option("endpoint", &credentials.endpoint);
     command.option("access-key-id", &credentials.access_key_id);
     command.option("region", &credentials.region);
+    command.flag("virtual-hosted", credentials.virtual_hosted);
     command.option("account", &credentials.account);
     command
 }
