@@ -6,7 +6,10 @@ use holdfast_net::{
     audit::OK,
     period_report::{Activity, Event, Tally},
 };
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 /// Maximum size of the listed events. Escaping can multiply it by six, and the file must fit in one message.
 const EVENT_BYTES_MAX: usize = limits::MESSAGE_MAX / 8;
@@ -25,6 +28,9 @@ enum Kind {
     SourceDeleted,
     /// A setting that can affect several sources.
     SharedSetting,
+    /// A shared setting was applied, perhaps without a change.
+    SharedApplied,
+    SharedDeleted,
 }
 
 impl Kind {
@@ -38,10 +44,15 @@ impl Kind {
             _ if record.outcome != OK => return None,
             "backup.copy" => Self::Copy,
             "source.put" | "source.register" | "source.take-over" => Self::SourceApplied,
-            "source.change" | "source.withdraw" => Self::SourceChanged,
+            "source.change"
+            | "source.withdraw"
+            | "source.join"
+            | "source.add-member"
+            | "source.remove-member" => Self::SourceChanged,
             "source.delete" => Self::SourceDeleted,
-            "policy.change" | "policy.delete" | "store.change" | "store.delete" | "group.change"
-            | "group.delete" | "plan.change" | "plan.delete" => Self::SharedSetting,
+            "policy.change" | "store.change" | "group.change" | "plan.change" => Self::SharedSetting,
+            "policy.put" | "store.put" | "group.put" | "plan.put" => Self::SharedApplied,
+            "policy.delete" | "store.delete" | "group.delete" | "plan.delete" => Self::SharedDeleted,
             _ => return None,
         })
     }
@@ -53,6 +64,8 @@ pub(super) struct Ledger {
     sources: BTreeMap<SourceRef, Activity>,
     /// For each source and store, the object of the newest record of a copy.
     last_copies: BTreeMap<(SourceRef, String), String>,
+    /// The kind and name of each shared setting that exists.
+    shared: BTreeSet<(String, String)>,
     events: Vec<Event>,
     event_bytes: usize,
     /// The number of events beyond [`EVENT_BYTES_MAX`].
@@ -65,6 +78,7 @@ impl Ledger {
             period,
             sources: BTreeMap::new(),
             last_copies: BTreeMap::new(),
+            shared: BTreeSet::new(),
             events: Vec::new(),
             event_bytes: 0,
             unlisted: 0,
@@ -72,7 +86,7 @@ impl Ledger {
     }
 
     pub(super) fn push(&mut self, record: Audit) {
-        let Some(kind) = Kind::of(&record).filter(|_| record.at < self.period.end) else {
+        let Some(mut kind) = Kind::of(&record).filter(|_| record.at < self.period.end) else {
             return;
         };
         let source = self.source_of(kind, &record.object);
@@ -80,6 +94,22 @@ impl Ledger {
             && self.is_repeated_copy(source, &record.object)
         {
             return;
+        }
+        match kind {
+            // Only the first one is listed, because a later change has its own record. The first one can change the
+            // built-in policy, or the policy of a new group's members.
+            Kind::SharedApplied if !self.shared.insert(shared_key(&record)) => return,
+            Kind::SharedDeleted => {
+                self.shared.remove(&shared_key(&record));
+            }
+            _ => {}
+        }
+        // A host's repeated registration is recorded only if it changes the source.
+        let is_known = source
+            .as_ref()
+            .is_some_and(|source| self.sources.contains_key(source));
+        if is_known && record.action == "source.register" {
+            kind = Kind::SourceChanged;
         }
         if record.at < self.period.start {
             match (kind, source) {
@@ -132,7 +162,7 @@ impl Ledger {
             .split([' ', '@'])
             .map(|word| word.parse::<SourceRef>().ok());
         match kind {
-            Kind::SharedSetting => None,
+            Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => None,
             // A client names the source anywhere, as in `export of SOURCE`. Its claim must not create a source.
             Kind::LocalRestore => words.flatten().find(|source| self.sources.contains_key(source)),
             _ => words.next().flatten(),
@@ -157,6 +187,11 @@ impl Ledger {
     }
 }
 
+fn shared_key(record: &Audit) -> (String, String) {
+    let kind = record.action.split('.').next().unwrap_or_default();
+    (kind.to_owned(), record.object.clone())
+}
+
 fn count(activity: &mut Activity, kind: Kind, record: &Audit) {
     let is_ok = record.outcome == OK;
     let add = |tally: &mut Tally| {
@@ -173,6 +208,6 @@ fn count(activity: &mut Activity, kind: Kind, record: &Audit) {
         Kind::Restore | Kind::LocalRestore => add(&mut activity.restores),
         Kind::Copy => activity.copies += 1,
         Kind::SourceChanged | Kind::SourceDeleted => activity.changes += 1,
-        Kind::SourceApplied | Kind::SharedSetting => {}
+        Kind::SourceApplied | Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => {}
     }
 }

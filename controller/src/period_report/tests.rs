@@ -113,6 +113,28 @@ fn the_records_of_the_period_are_added_up_by_source() {
 }
 
 #[test]
+fn changes_without_a_record_of_their_values_are_listed() {
+    let records = log(&[
+        init(10),
+        (11, "source.register", "web/a", OK),
+        (12, "policy.put", "nightly", OK),
+        (100, "policy.put", "nightly", OK),
+        (101, "policy.put", "standard", OK),
+        (102, "policy.put", "standard", OK),
+        (103, "policy.delete", "standard", OK),
+        (104, "policy.put", "standard", OK),
+        (105, "group.put", "nightly", OK),
+        (106, "source.register", "web/a", OK),
+        (107, "source.add-member", "web/a (agent db)", OK),
+        (108, "source.register", "web/new", OK),
+    ]);
+    let report = report(&[records], 100, 200);
+    let listed: Vec<String> = report.events.iter().map(|event| event.at.clone()).collect();
+    assert_eq!(listed, [101, 103, 104, 105, 106, 107].map(exact_time));
+    assert_eq!((report.sources[0].changes, report.sources[1].changes), (2, 0));
+}
+
+#[test]
 fn a_copy_that_was_recorded_again_counts_once() {
     let records = log(&[
         init(10),
