@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     Client, DumpError, Result,
+    client::MONETARY_LOCALE,
     error::failure,
     side_effects,
     sql::{self, identifier, literal},
@@ -99,8 +100,8 @@ pub(crate) fn write_csv(rows: &Client, query: &str, output: &mut dyn Write) -> R
 
 /// Returns the definitions and sequence values of a database, and stops `pg_dump` before its rows are read.
 pub(crate) fn read_contents(client: &Client, hidden_schema: &str) -> Result<Contents> {
-    // The text of a constant, and so its rule, must not depend on the host.
-    let client = client.with_setting("TimeZone", "UTC");
+    // The text of a constant, and so its rule, must not depend on the host. The target reads money in this locale.
+    let client = (client.with_setting("TimeZone", "UTC")).with_setting("lc_monetary", MONETARY_LOCALE);
     let mut process = client.connected("pg_dump")?;
     // `-B` omits large objects.
     process
