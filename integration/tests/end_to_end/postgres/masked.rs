@@ -185,6 +185,7 @@ fn a_masked_copy_of_a_dump_replaces_no_other_database() {
     let staging = deliver(&dumped.cluster, dumped.base.path(), &dumped.rules);
     assert_eq!(staging.query_in("staging", SHAPE), EXPECTED_SHAPE);
     assert_eq!(staging.query_in("staging", "SHOW work_mem"), "7MB");
+    assert_eq!(staging.query_in("staging", "TABLE desks"), "Ms O'Neill");
     assert_has_no_marker(&staging);
     let use_definitions = "INSERT INTO sessions DEFAULT VALUES;
         SELECT data, billing_login() IS NULL, (SELECT count(*) FROM balances()), to_regclass('staff_count') IS NULL,
@@ -300,6 +301,11 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
     .unwrap();
     let refused = dumped.mask(&into("refused.dump"), &[]);
     assert_reports(refused, INVALID, "table public.sessions cannot be omitted");
+
+    let without_bound = RULES.replace(r#"acme = "keep""#, r#"acme = "omit""#);
+    fs::write(&dumped.rules, without_bound).unwrap();
+    let refused = dumped.mask(&into("refused.dump"), &[]);
+    assert_reports(refused, INVALID, "public.first_tenant cannot be omitted");
 
     fs::write(&dumped.rules, RULES).unwrap();
     let view = "CREATE VIEW login AS SELECT 'postgresql://shop:zqmarker@billing/shop' AS url";

@@ -3,6 +3,7 @@
 use super::{
     rules::{ColumnRule, Rule, Rules, TableRules},
     schema::{Class, Column, Name, Table, toml_key},
+    strings,
 };
 use crate::{
     DumpError, Result,
@@ -81,12 +82,12 @@ impl Plan {
             if only.is_none() && !own.is_omitted {
                 check_foreign_keys(rules, table, own, &mut problems);
             }
-            plan.add_table(table, own, &mut problems);
+            plan.add_table(rules, table, own, &mut problems);
         }
         problems.into_result(rules).map(|()| plan)
     }
 
-    fn add_table(&mut self, table: &Table, rules: &TableRules, problems: &mut Problems) {
+    fn add_table(&mut self, all: &Rules, table: &Table, rules: &TableRules, problems: &mut Problems) {
         let only = if table.is_partitioned { "" } else { "ONLY " };
         let from = format!("{only}{}", quoted(&table.name.0, &table.name.1));
         let mut items = Vec::new();
@@ -128,6 +129,7 @@ impl Plan {
                 problem,
                 query: format!("SELECT {condition} FROM {input}"),
             }));
+            let value = relabel(all, column, value);
             items.push(if column.names_objects {
                 format!("holdfast_mask.qualified({value}) AS {name}")
             } else {
@@ -339,6 +341,20 @@ fn expression(rule: &Rule, column: &Column) -> String {
         _ => "NULL".into(),
     };
     format!("CAST({value} AS {})", column.type_name)
+}
+
+/// Gives the values of an enum the labels that its definition has in the copy.
+fn relabel(rules: &Rules, column: &Column, value: String) -> String {
+    let mut cases = String::new();
+    for label in &column.labels {
+        if let Some(Rule::Replace(text)) = strings::rule_of(rules, label).map(|found| &found.rule) {
+            cases += &format!(" WHEN {} THEN {}", literal(label), literal(text));
+        }
+    }
+    if cases.is_empty() {
+        return value;
+    }
+    format!("CASE {value}::text{cases} ELSE {value}::text END")
 }
 
 /// An item of a select list that stands in for an original value.

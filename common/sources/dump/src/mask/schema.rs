@@ -58,6 +58,8 @@ pub(super) struct Column {
     pub len_max: Option<usize>,
     /// Whether it is an array of strings, whose length may be limited.
     pub is_text_array: bool,
+    /// The values of an enum.
+    pub labels: Vec<String>,
     pub is_required: bool,
     pub is_generated: bool,
     /// Whether it is part of a unique index or an exclusion constraint.

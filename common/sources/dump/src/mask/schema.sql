@@ -34,6 +34,7 @@ SELECT coalesce(json_agg(json_build_object(
                 SELECT FROM pg_type list JOIN pg_type item ON item.oid = list.typelem
                 WHERE list.oid = base.oid AND item.typcategory = 'S'),
             'names_objects', base.oid < 16384 AND base.typname ~ '^_?reg',
+            'labels', ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = base.oid ORDER BY enumsortorder),
             'is_required', base.is_required,
             'is_generated', attgenerated <> '',
             'is_unique', keys.attnum IS NOT NULL,

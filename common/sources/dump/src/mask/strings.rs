@@ -36,8 +36,18 @@ pub(super) struct Found {
 impl Found {
     /// The key of a rule that does not show the text.
     pub fn digest(&self) -> String {
-        blake3::hash(self.text.as_bytes()).to_hex()[..DIGEST_LEN].to_owned()
+        digest(&self.text)
     }
+}
+
+fn digest(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex()[..DIGEST_LEN].to_owned()
+}
+
+/// The rule that applies to a string.
+pub(super) fn rule_of<'r>(rules: &'r Rules, text: &str) -> Option<&'r ColumnRule> {
+    let rule = (rules.strings.get(&digest(text))).or_else(|| rules.strings.get(text));
+    rule.filter(|_| text.len() >= STRING_LEN_MIN)
 }
 
 /// The kind and name of an entry's object, on one line.
@@ -127,7 +137,7 @@ pub(super) fn apply(rules: &Rules, entries: &mut Vec<Entry>, problems: &mut Prob
         let mut omitted_by = entry.needs.iter().find_map(|id| omitted.get(id).copied());
         let mut undecided = Vec::new();
         for found in of_entry(entry).into_iter().rev() {
-            let rule = (rules.strings.get(&found.digest())).or_else(|| rules.strings.get(&found.text));
+            let rule = rule_of(rules, &found.text);
             let (rule, line) = rule.map_or((&Rule::Review, 0), |ColumnRule { rule, line }| (rule, *line));
             match rule {
                 Rule::Keep => {}
@@ -137,7 +147,8 @@ pub(super) fn apply(rules: &Rules, entries: &mut Vec<Entry>, problems: &mut Prob
             }
         }
         if let Some(line) = omitted_by {
-            if entry.is_any(&["TABLE"]) {
+            // The parent of a partition that is not attached would lack its rows.
+            if entry.is_any(&["TABLE", "TABLE ATTACH"]) {
                 problems.add(line, format!("{object} cannot be omitted; use `replace`"));
             }
             omitted.insert(entry.id, line);
