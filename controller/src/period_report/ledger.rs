@@ -44,16 +44,24 @@ impl Kind {
             _ if record.outcome != OK => return None,
             "backup.copy" => Self::Copy,
             "source.put" | "source.register" | "source.take-over" => Self::SourceApplied,
-            "source.change"
-            | "source.withdraw"
-            | "source.join"
-            | "source.add-member"
-            | "source.remove-member" => Self::SourceChanged,
             "source.delete" => Self::SourceDeleted,
-            "policy.change" | "store.change" | "group.change" | "plan.change" => Self::SharedSetting,
             "policy.put" | "store.put" | "group.put" | "plan.put" => Self::SharedApplied,
             "policy.delete" | "store.delete" | "group.delete" | "plan.delete" => Self::SharedDeleted,
-            _ => return None,
+            // Every other action on these objects is a change, unless it is known to leave the settings alone.
+            action => match action.split_once('.')? {
+                ("source", "accept" | "deadline" | "observe-member" | "succeed")
+                | ("store", "contested" | "damage" | "note" | "prune" | "scrub" | "take-over" | "undelete")
+                | ("group", "give-up" | "run" | "take-over")
+                | (
+                    "plan",
+                    "approve" | "check" | "drill" | "end" | "resume" | "run" | "step" | "stop" | "undo",
+                ) => {
+                    return None;
+                }
+                ("source", _) => Self::SourceChanged,
+                ("policy" | "store" | "group" | "plan", _) => Self::SharedSetting,
+                _ => return None,
+            },
         })
     }
 }

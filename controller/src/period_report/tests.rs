@@ -135,6 +135,25 @@ fn changes_without_a_record_of_their_values_are_listed() {
 }
 
 #[test]
+fn an_action_is_a_change_unless_it_is_known_to_be_none() {
+    let records = log(&[
+        init(10),
+        (100, "source.set-primary", "web/a (agent db)", OK),
+        (101, "source.set-test", "web/a (agent db)", OK),
+        (102, "store.migrate", "directory", OK),
+        (103, "source.unknown", "web/a", OK),
+        (104, "policy.unknown", "nightly", OK),
+        (105, "source.observe-member", "web/a (agent db)", OK),
+        (106, "group.run", "shop", OK),
+        (107, "store.migrate", "directory", "refused"),
+    ]);
+    let report = report(&[records], 100, 200);
+    let listed: Vec<String> = report.events.iter().map(|event| event.at.clone()).collect();
+    assert_eq!(listed, [100, 101, 102, 103, 104].map(exact_time));
+    assert_eq!(report.sources[0].changes, 3);
+}
+
+#[test]
 fn a_copy_that_was_recorded_again_counts_once() {
     let records = log(&[
         init(10),
