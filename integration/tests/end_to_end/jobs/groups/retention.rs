@@ -48,6 +48,7 @@ fn scheduled_runs_expire_as_a_unit() {
     held_run_is_restored_and_policy_is_inherited(&cluster);
     released_run_expires(&cluster, &clock_offset, &held);
     offline_member_fails_the_run(&mut cluster, &clock_offset);
+    deleted_group_still_retains_its_runs(&cluster);
 }
 
 fn runs_are_retained_completely(cluster: &Cluster) {
@@ -136,6 +137,16 @@ fn offline_member_fails_the_run(cluster: &mut Cluster, clock_offset: &Cell<u64>)
         .filter(|run| run["state"] == "good" && run["expires"] == false)
         .collect();
     assert_eq!(run_numbers(&good), [5, 4]);
+}
+
+/// The member's own policy does not take over, so the deletion needs no preview of retention.
+fn deleted_group_still_retains_its_runs(cluster: &Cluster) {
+    let _ = ctl(cluster, "delete group shop").ok();
+    let output = ctl(cluster, &format!("retention plan {OWN_POLICY_MEMBER} -o json")).ok();
+    let plan = output.text();
+    for number in [4, 5] {
+        assert!(plan.contains(&format!("run {number} of group shop")), "{plan}");
+    }
 }
 
 fn advance(clock_offset: &Cell<u64>, cluster: &Cluster, seconds: u64) {
