@@ -307,6 +307,20 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
     let refused = dumped.mask(&into("refused.dump"), &[]);
     assert_reports(refused, INVALID, "public.first_tenant cannot be omitted");
 
+    let without_view = RULES.replace(r#"{ replace = "blocked" }"#, r#""omit""#);
+    fs::write(&dumped.rules, without_view).unwrap();
+    let refused = dumped.mask(&into("refused.dump"), &[]);
+    assert_reports(refused, INVALID, "view public.buyers cannot be omitted");
+
+    let with_labels = RULES.replace(r#""empty" # nested label"#, r#""keep-any""#);
+    fs::write(&dumped.rules, with_labels).unwrap();
+    let refused = dumped.mask(&into("refused.dump"), &[]);
+    assert!(!refused.stderr.contains(MARKER));
+    for column in ["team", "span", "shift"] {
+        let expected = format!("public.rotas.{column} can contain the enum label");
+        assert_reports(refused.clone(), INVALID, &expected);
+    }
+
     fs::write(&dumped.rules, RULES).unwrap();
     let view = "CREATE VIEW login AS SELECT 'postgresql://shop:zqmarker@billing/shop' AS url";
     dumped.server.query_in("shop", view);

@@ -129,7 +129,14 @@ impl Plan {
                 problem,
                 query: format!("SELECT {condition} FROM {input}"),
             }));
-            let value = relabel(all, column, value);
+            let value = relabel(all, rule, column, value).unwrap_or_else(|label_line| {
+                let reason = format!(
+                    "can contain the enum label that line {label_line} replaces; use `empty` or `replace` for the \
+                     column, or keep the label"
+                );
+                problems.add(*line, format!("{subject} {reason}"));
+                String::new()
+            });
             items.push(if column.names_objects {
                 format!("holdfast_mask.qualified({value}) AS {name}")
             } else {
@@ -343,18 +350,31 @@ fn expression(rule: &Rule, column: &Column) -> String {
     format!("CAST({value} AS {})", column.type_name)
 }
 
-/// Gives the values of an enum the labels that its definition has in the copy.
-fn relabel(rules: &Rules, column: &Column, value: String) -> String {
+/// Gives the values of an enum the labels that its definition has in the copy. Fails with the line of a label's rule if
+/// that label could remain inside a larger value.
+fn relabel(rules: &Rules, rule: &Rule, column: &Column, value: String) -> std::result::Result<String, usize> {
     let mut cases = String::new();
     for label in &column.labels {
-        if let Some(Rule::Replace(text)) = strings::rule_of(rules, label).map(|found| &found.rule) {
-            cases += &format!(" WHEN {} THEN {}", literal(label), literal(text));
+        let Some(ColumnRule {
+            rule: Rule::Replace(text),
+            line,
+        }) = strings::rule_of(rules, label)
+        else {
+            continue;
+        };
+        match rule {
+            _ if column.class == Class::Scalar => {
+                cases += &format!(" WHEN {} THEN {}", literal(label), literal(text));
+            }
+            Rule::Empty => {}
+            Rule::Replace(constant) if !constant.contains(label.as_str()) => {}
+            _ => return Err(*line),
         }
     }
     if cases.is_empty() {
-        return value;
+        return Ok(value);
     }
-    format!("CASE {value}::text{cases} ELSE {value}::text END")
+    Ok(format!("CASE {value}::text{cases} ELSE {value}::text END"))
 }
 
 /// An item of a select list that stands in for an original value.

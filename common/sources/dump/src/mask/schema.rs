@@ -58,7 +58,7 @@ pub(super) struct Column {
     pub len_max: Option<usize>,
     /// Whether it is an array of strings, whose length may be limited.
     pub is_text_array: bool,
-    /// The values of an enum.
+    /// The labels of its enum, or of the enums inside an array, a range or a composite type.
     pub labels: Vec<String>,
     pub is_required: bool,
     pub is_generated: bool,

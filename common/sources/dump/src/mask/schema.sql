@@ -34,7 +34,16 @@ SELECT coalesce(json_agg(json_build_object(
                 SELECT FROM pg_type list JOIN pg_type item ON item.oid = list.typelem
                 WHERE list.oid = base.oid AND item.typcategory = 'S'),
             'names_objects', base.oid < 16384 AND base.typname ~ '^_?reg',
-            'labels', ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = base.oid ORDER BY enumsortorder),
+            'labels', ARRAY(
+                WITH RECURSIVE parts (oid) AS (
+                    SELECT base.oid WHERE base.oid >= 16384
+                    UNION SELECT part.oid FROM parts JOIN pg_type t ON t.oid = parts.oid, LATERAL (
+                        SELECT t.typelem UNION ALL SELECT t.typbasetype
+                        UNION ALL SELECT field.atttypid FROM pg_attribute field WHERE field.attrelid = t.typrelid
+                        UNION ALL SELECT r.rngsubtype FROM pg_range r
+                        WHERE t.oid::text IN (r.rngtypid::text, to_jsonb(r) ->> 'rngmultitypid')
+                    ) AS part (oid) WHERE part.oid >= 16384)
+                SELECT enumlabel FROM parts JOIN pg_enum ON enumtypid = parts.oid ORDER BY enumtypid, enumsortorder),
             'is_required', base.is_required,
             'is_generated', attgenerated <> '',
             'is_unique', keys.attnum IS NOT NULL,

@@ -23,6 +23,8 @@ const NAME_CASTS: [&str; 2] = ["::regclass", "::regconfig"];
 const STRING_LEN_MIN: usize = 3;
 const NUMBER_LEN_MIN: usize = 7;
 const DIGEST_LEN: usize = 24;
+/// Follows the name of a view in the name of the rule that has its query.
+const VIEW_RULE: &str = " _RETURN";
 
 /// A string that needs a rule.
 pub(super) struct Found {
@@ -53,8 +55,17 @@ pub(super) fn rule_of<'r>(rules: &'r Rules, text: &str) -> Option<&'r ColumnRule
 /// The kind and name of an entry's object, on one line.
 pub(super) fn describe(entry: &Entry) -> String {
     let [kind, schema, name] = entry.object.each_ref().map(|part| String::from_utf8_lossy(part));
+    let (kind, name) = match name.strip_suffix(VIEW_RULE) {
+        Some(view) if is_view_query(entry) => ("view", view),
+        _ => (&*kind, &*name),
+    };
     let dot = if schema.is_empty() { "" } else { "." };
     format!("{} {schema}{dot}{name}", kind.to_lowercase()).replace(char::is_control, " ")
+}
+
+/// Whether the entry has the query of a view that an earlier entry creates as a placeholder, which returns nulls.
+fn is_view_query(entry: &Entry) -> bool {
+    entry.is_any(&["RULE"]) && entry.object[2].ends_with(VIEW_RULE.as_bytes())
 }
 
 pub(super) fn of_entry(entry: &Entry) -> Vec<Found> {
@@ -148,7 +159,7 @@ pub(super) fn apply(rules: &Rules, entries: &mut Vec<Entry>, problems: &mut Prob
         }
         if let Some(line) = omitted_by {
             // The parent of a partition that is not attached would lack its rows.
-            if entry.is_any(&["TABLE", "TABLE ATTACH"]) {
+            if entry.is_any(&["TABLE", "TABLE ATTACH"]) || is_view_query(entry) {
                 problems.add(line, format!("{object} cannot be omitted; use `replace`"));
             }
             omitted.insert(entry.id, line);

@@ -328,3 +328,39 @@ fn only_plain_words_are_proposed_for_keeping() {
         );
     }
 }
+
+#[test]
+fn a_replaced_label_cannot_remain_inside_a_larger_value() {
+    let mut tables = schema();
+    tables[0].columns.push(Column {
+        name: "managers".into(),
+        type_name: "manager[]".into(),
+        class: Class::Other,
+        labels: vec!["Alice".into()],
+        ..Column::default()
+    });
+    let replace = r#"{ replace = "Eve" }"#;
+    for (column, label, is_refused) in [
+        (r#""keep-any""#, replace, true),
+        (r#"{ sql = "managers[1:1]" }"#, replace, true),
+        (r#"{ replace = "{Alice}" }"#, replace, true),
+        (r#"{ replace = "{}" }"#, replace, false),
+        (r#""empty""#, replace, false),
+        (r#""keep-any""#, r#""keep""#, false),
+    ] {
+        let text = RULES.replace(
+            "[public.orders]",
+            &format!("managers = {column}\n[public.orders]"),
+        );
+        let text = format!("{text}[holdfast_mask.strings]\nAlice = {label}");
+        let rules = Rules::parse("rules.toml", &text).unwrap();
+        let error = Plan::new(&rules, &tables, None)
+            .err()
+            .map(|error| error.to_string());
+        assert_eq!(error.is_some(), is_refused, "{text}");
+        if let Some(error) = error {
+            let expected = "line 5: public.users.managers can contain the enum label that line 10 replaces";
+            assert!(error.contains(expected) && !error.contains("Alice"), "{error}");
+        }
+    }
+}

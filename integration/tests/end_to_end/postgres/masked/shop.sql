@@ -43,6 +43,13 @@ CREATE TYPE manager AS ENUM ('Ms zqmarker');
 CREATE TABLE desks (manager manager) PARTITION BY LIST (manager);
 CREATE TABLE first_desks PARTITION OF desks FOR VALUES IN ('Ms zqmarker');
 INSERT INTO desks VALUES ('Ms zqmarker');
+CREATE TYPE manager_range AS RANGE (subtype = manager);
+CREATE DOMAIN team AS manager[];
+CREATE TYPE shift AS (day int, team team);
+CREATE TABLE rotas (team manager[], span manager_range, shift shift);
+INSERT INTO rotas (team) VALUES ('{Ms zqmarker}');
+-- This view depends on the primary key, so pg_dump writes a placeholder and a rule.
+CREATE VIEW buyers AS SELECT id, email FROM users WHERE note <> 'zqmarker-view' GROUP BY id;
 CREATE TABLE tenants (name text) PARTITION BY LIST (name);
 CREATE TABLE first_tenant PARTITION OF tenants FOR VALUES IN ('acme');
 ALTER FOREIGN TABLE payers ALTER name OPTIONS (token 'zqmarker-option');
