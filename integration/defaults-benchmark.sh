@@ -237,7 +237,8 @@ measure_restore() {
     if [ "$1" = holdfast ]; then record "$1: transactions per second of an instant restore" "$(load restored "$SHORT_RUN")"; fi
     as_postgres "$PROGRAMS/pg_ctl" stop --silent --mode=immediate -D "$target"
     if mountpoint --quiet "$target"; then holdfastctl instant stop "$target" >/dev/null 2>&1 || true; fi
-    rm -r "$target"
+    # After a complete fetch, the background process removes its own files at the same time.
+    rm -rf "$target"
 }
 
 measure_latency() {
