@@ -6,6 +6,7 @@
 
 mod channels;
 
+pub(crate) use channels::ChannelFailures;
 pub use channels::ChannelSource;
 pub(crate) use channels::{channel_plaintext, channel_purpose};
 

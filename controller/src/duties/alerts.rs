@@ -78,16 +78,32 @@ impl AlertDuty {
     /// Adopts added, replaced and removed channels. The others keep their delivery state.
     fn refresh_channels(&mut self) -> Result<()> {
         let current = self.source.current()?;
-        self.deliveries
-            .retain(|channel| current.get(&channel.name) == Some(&channel.config));
+        let failures = &self.source.failures;
+        let is_outdated = |channel: &mut Channel| current.get(&channel.name) != Some(&channel.config);
+        for channel in self.deliveries.extract_if(.., is_outdated) {
+            failures.clear(&channel.name);
+        }
         for (name, config) in &current {
             if self.channels.get(name) != Some(config) {
-                self.deliveries.push(Channel::new(name.clone(), config.clone()));
+                self.deliveries
+                    .push(Channel::new(name.clone(), config.clone(), failures.clone()));
                 self.recheck_at = 0;
             }
         }
         self.channels = Arc::new(current);
         Ok(())
+    }
+
+    /// Retries at once after a successful test. Monitors are pinged again, because the test told them of the failure.
+    fn resume_repaired_channels(&mut self) {
+        let mut is_any_repaired = false;
+        for channel in &mut self.deliveries {
+            is_any_repaired |= channel.resume_if_repaired();
+        }
+        if is_any_repaired {
+            self.deliveries.iter_mut().for_each(Channel::forget_ping);
+            self.recheck_at = 0;
+        }
     }
 
     /// Returns the concerns that have persisted long enough to alert, and the keys of the alerts that count as
@@ -126,15 +142,10 @@ impl Duty for AlertDuty {
         ALERT_DUTY_NAME
     }
 
-    fn failure(&self) -> Option<String> {
-        let describe = |channel: &Channel| Some(format!("{}: {}", channel.name, channel.error.as_ref()?));
-        let texts: Vec<String> = self.deliveries.iter().filter_map(describe).collect();
-        (!texts.is_empty()).then(|| texts.join("; "))
-    }
-
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         self.refresh_channels()?;
+        self.resume_repaired_channels();
         if self.channels.is_empty() || (self.checked_index == view.applied_index() && now < self.recheck_at) {
             return Ok(Next::idle(POLL_INTERVAL));
         }
@@ -212,10 +223,6 @@ impl Duty for AlertDuty {
                 sent.record_delivery(report_record(planned), &name);
             }
         }
-
-        let failure =
-            |channel: &Channel| Some((channel.name.to_string(), channel.error.as_ref()?.to_string()));
-        *self.source.failures.lock() = self.deliveries.iter().filter_map(failure).collect();
 
         // Store the changed records in the catalog.
         sent.forget_removed_channels(&resolved_keys, &self.channels);

@@ -87,7 +87,7 @@ impl Health {
         }
         super::merges::add_concerns(view, self.maintenance.state().takeover.is_some(), concerns)?;
         self.check_clock_jump(concerns);
-        self.check_failing_duties(concerns);
+        self.check_failing_duties(concerns)?;
         Ok(())
     }
 
@@ -153,15 +153,16 @@ impl Health {
         }
     }
 
-    /// Reports the duties (background tasks) whose last step failed.
-    fn check_failing_duties(&self, concerns: &mut Vec<Concern>) {
+    /// Reports the duties (background tasks) whose last step failed, and the channels whose last delivery failed.
+    fn check_failing_duties(&self, concerns: &mut Vec<Concern>) -> Result<()> {
+        let channels = self.member.channels().list()?.into_iter();
+        let failing =
+            channels.filter(|channel| channel.error.is_empty() && !channel.delivery_error.is_empty());
+        let mut undelivered =
+            Vec::from_iter(failing.map(|channel| format!("{}: {}", channel.name, channel.delivery_error)));
         for (name, state) in self.board.states() {
             if !state.error.is_empty() && name == ALERT_DUTY_NAME {
-                let text = format!("notifications cannot be delivered: {}", state.error);
-                let concern = Concern::new(kinds::alerts_undelivered(), "messages", "", text).broken();
-                concerns.push(
-                    concern.with_remedy("after correcting controller.toml, run: holdfastctl notify test"),
-                );
+                undelivered.push(state.error);
             } else if !state.error.is_empty() {
                 let text = format!("the controller task {name} is failing: {}", state.error);
                 concerns.push(
@@ -170,6 +171,12 @@ impl Health {
                 );
             }
         }
+        if !undelivered.is_empty() {
+            let text = format!("notifications cannot be delivered: {}", undelivered.join("; "));
+            let concern = Concern::new(kinds::alerts_undelivered(), ALERT_DUTY_NAME, "", text).broken();
+            concerns.push(concern.with_remedy("fix the cause, then run: holdfastctl notify test"));
+        }
+        Ok(())
     }
 
     /// Reports a migration of the primary store.

@@ -6,7 +6,7 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::Name;
-use holdfast_notify::ChannelConfig;
+use holdfast_notify::{ChannelConfig, SendError};
 use holdfast_proto::v1;
 use std::{collections::BTreeMap, sync::Arc};
 use zeroize::Zeroizing;
@@ -16,8 +16,25 @@ use zeroize::Zeroizing;
 pub struct ChannelSource {
     configured: Arc<BTreeMap<Name, ChannelConfig>>,
     stored: Option<(CatalogView, Arc<SettingsKeys>)>,
-    /// Why the last delivery to a channel failed, by the channel's name.
-    pub(crate) failures: Arc<parking_lot::Mutex<BTreeMap<String, String>>>,
+    pub(crate) failures: ChannelFailures,
+}
+
+/// Why the last delivery or test of each channel failed. All clones share one record.
+#[derive(Clone, Default)]
+pub(crate) struct ChannelFailures(Arc<parking_lot::Mutex<BTreeMap<Name, String>>>);
+
+impl ChannelFailures {
+    pub(crate) fn get(&self, channel: &Name) -> Option<String> {
+        self.0.lock().get(channel).cloned()
+    }
+
+    pub(crate) fn set(&self, channel: &Name, error: &SendError) {
+        self.0.lock().insert(channel.clone(), error.to_string());
+    }
+
+    pub(crate) fn clear(&self, channel: &Name) {
+        self.0.lock().remove(channel);
+    }
 }
 
 /// A stored channel, with its settings or the reason why it is not used.
@@ -32,7 +49,7 @@ impl From<Arc<BTreeMap<Name, ChannelConfig>>> for ChannelSource {
         Self {
             configured,
             stored: None,
-            failures: Arc::default(),
+            failures: ChannelFailures::default(),
         }
     }
 }
@@ -65,13 +82,7 @@ impl ChannelSource {
 
     /// Describes all channels, including the unusable ones.
     pub(crate) fn list(&self) -> Result<Vec<v1::ChannelInfo>> {
-        let failure_of = |name: &Name| {
-            self.failures
-                .lock()
-                .get(name.as_str())
-                .cloned()
-                .unwrap_or_default()
-        };
+        let failure_of = |name: &Name| self.failures.get(name).unwrap_or_default();
         let configured = self.configured.iter().map(|(name, config)| v1::ChannelInfo {
             delivery_error: failure_of(name),
             name: name.to_string(),

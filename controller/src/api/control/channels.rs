@@ -73,14 +73,17 @@ impl Control {
             )));
         }
         let keys = member.replicated_settings_keys().await?;
-        let channel = keys.encrypt(name, description.clone(), &purpose, &plaintext)?;
+        let channel = keys.encrypt(name.clone(), description.clone(), &purpose, &plaintext)?;
         let command = Command::Settings(SettingsChange::PutChannel(channel));
         match self.catalog.propose(actor, request_id, command).await? {
-            Reply::Put { created, changed } => Ok(v1::PutChannelResponse {
-                created,
-                changed,
-                description,
-            }),
+            Reply::Put { created, changed } => {
+                self.channels.failures.clear(&name);
+                Ok(v1::PutChannelResponse {
+                    created,
+                    changed,
+                    description,
+                })
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -135,7 +138,8 @@ impl Control {
         })
     }
 
-    /// Sends a test message to one channel or to all, and returns the result for each.
+    /// Sends a test message to one channel or to all, and returns the result for each. The result also sets or
+    /// clears the channel's failure.
     pub(super) async fn test_channels(
         &self,
         _: Actor,
@@ -151,6 +155,10 @@ impl Control {
         let test = &self.test_message().await?;
         let tests = usable.into_iter().map(|(name, config)| async move {
             let error = test.send(&config).await.err();
+            match &error {
+                Some(error) => self.channels.failures.set(&name, error),
+                None => self.channels.failures.clear(&name),
+            }
             v1::TestedChannel {
                 name: name.to_string(),
                 error: error.map(|error| error.to_string()).unwrap_or_default(),

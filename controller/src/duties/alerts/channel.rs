@@ -1,5 +1,6 @@
 //! Delivery over one notification channel, with backoff and retries for deferred mail recipients.
 
+use crate::secrets::ChannelFailures;
 use holdfast_core::{Name, UnixMillis};
 use holdfast_notify::{ChannelConfig, Message, Retry, SendError};
 use std::collections::VecDeque;
@@ -17,8 +18,10 @@ const DEFERRED_MAX: usize = 16;
 pub(super) struct Channel {
     pub name: Name,
     pub config: ChannelConfig,
-    /// The last failure, until a delivery succeeds.
-    pub error: Option<SendError>,
+    /// Has the last failure, until a delivery or a test succeeds.
+    failures: ChannelFailures,
+    /// Whether `failures` had an entry when this channel last read or wrote it.
+    was_failing: bool,
     retry_at: UnixMillis,
     backoff: u64,
     /// Whether the last new message reached no recipient. Only then are new messages held back, so that a single
@@ -31,17 +34,33 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    pub fn new(name: Name, config: ChannelConfig) -> Self {
+    pub fn new(name: Name, config: ChannelConfig, failures: ChannelFailures) -> Self {
         Self {
             name,
             config,
-            error: None,
+            failures,
+            was_failing: false,
             retry_at: 0,
             backoff: 0,
             is_down: false,
             deferred: VecDeque::new(),
             last_ping: None,
         }
+    }
+
+    /// Ends the backoff if a test has cleared the failure since the last call, and returns whether it has.
+    pub fn resume_if_repaired(&mut self) -> bool {
+        let is_failing = self.failures.get(&self.name).is_some();
+        let is_repaired = std::mem::replace(&mut self.was_failing, is_failing) && !is_failing;
+        if is_repaired {
+            (self.backoff, self.retry_at) = (0, 0);
+        }
+        is_repaired
+    }
+
+    /// Makes the next ping due.
+    pub fn forget_ping(&mut self) {
+        self.last_ping = None;
     }
 
     /// Sends a message, and returns whether it reached at least one recipient. If not, the caller offers it again
@@ -97,7 +116,7 @@ impl Channel {
 
     /// Sends a ping if the interval has elapsed or the state has changed.
     pub async fn ping(&mut self, problem: Option<&str>, now: UnixMillis) {
-        let is_due = self.error.is_some()
+        let is_due = self.was_failing
             || self.last_ping.is_none_or(|(at, was_healthy)| {
                 now.saturating_sub(at) >= PING_INTERVAL_MS || was_healthy != problem.is_none()
             });
@@ -115,7 +134,8 @@ impl Channel {
     fn record(&mut self, sent: Result<(), SendError>, now: UnixMillis) {
         let Err(error) = sent else {
             if self.deferred.is_empty() {
-                (self.backoff, self.retry_at, self.error) = (0, 0, None);
+                (self.backoff, self.retry_at, self.was_failing) = (0, 0, false);
+                self.failures.clear(&self.name);
             }
             return;
         };
@@ -128,7 +148,8 @@ impl Channel {
                 .min(BACKOFF_MAX_MS),
         };
         self.retry_at = now.saturating_add(self.backoff);
-        self.error = Some(error);
+        self.was_failing = true;
+        self.failures.set(&self.name, &error);
     }
 }
 
@@ -137,17 +158,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_error_remains_until_a_delivery_succeeds() {
+    async fn an_error_remains_until_a_delivery_or_a_test_succeeds() {
         let dir = tempfile::tempdir().unwrap();
         let inbox = dir.path().join("inbox");
         let config = format!("program = ['/bin/sh', '-c', 'cat > {}/message']", inbox.display());
-        let mut channel = Channel::new("ops".parse().unwrap(), toml::from_str(&config).unwrap());
+        let (name, failures) = ("ops".parse::<Name>().unwrap(), ChannelFailures::default());
+        let mut channel = Channel::new(name.clone(), toml::from_str(&config).unwrap(), failures.clone());
         assert!(!channel.send(Message::default(), 0).await);
-        std::fs::create_dir(inbox).unwrap();
+        std::fs::create_dir(&inbox).unwrap();
         assert!(!channel.send(Message::default(), 1).await, "the backoff applies");
         channel.retry(BACKOFF_MAX_MS).await;
-        assert!(channel.error.is_some());
+        assert!(failures.get(&name).is_some() && !channel.resume_if_repaired());
         assert!(channel.send(Message::default(), BACKOFF_MAX_MS).await);
-        assert_eq!(channel.error, None);
+        assert_eq!(failures.get(&name), None);
+
+        std::fs::remove_dir_all(&inbox).unwrap();
+        assert!(!channel.send(Message::default(), BACKOFF_MAX_MS).await);
+        std::fs::create_dir(&inbox).unwrap();
+        failures.clear(&name);
+        assert!(channel.resume_if_repaired());
+        assert!(
+            channel.send(Message::default(), BACKOFF_MAX_MS).await,
+            "the backoff has ended"
+        );
     }
 }

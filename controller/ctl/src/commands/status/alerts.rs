@@ -130,16 +130,13 @@ impl Alert {
         escape(&format!("{title}{}", subject.unwrap_or_default()))
     }
 
-    /// Every problem starts with the label `warning`, whatever its severity, because scripts search for that.
+    /// The first line starts with the severity.
     fn lines(&self, is_explained: bool) -> String {
+        let (severity, explanation) = (escape(&self.severity), &self.explanation);
         if !is_explained {
-            return format!("warning    {}\n", self.text);
+            return format!("{severity:<10} {}\n", self.text);
         }
-        let explanation = &self.explanation;
-        let mut text = match self.severity.as_str() {
-            WARNING => format!("warning    {}\n", escape(&explanation.title)),
-            severity => format!("warning    {} ({severity})\n", escape(&explanation.title)),
-        };
+        let mut text = format!("{severity:<10} {}\n", escape(&explanation.title));
         let subject = explanation.subject.as_ref().map(|subject| format!("{subject}: "));
         let mut add_line = |label: &str, value: &str| {
             text.push_str(&format!("           {}{}\n", escape(label), escape(value)));
@@ -207,7 +204,7 @@ mod tests {
         assert_eq!(
             text.lines().collect::<Vec<_>>(),
             [
-                "warning    Backup failed (critical)",
+                "critical   Backup failed",
                 "           web1/a: a disk is full",
                 "           next: add storage",
                 "           detail: web1/a: write: full",

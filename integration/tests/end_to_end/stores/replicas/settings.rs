@@ -12,6 +12,10 @@ use serde_json::json;
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     net::TcpListener,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
     thread,
 };
 
@@ -432,6 +436,44 @@ fn channels_are_tested_and_guarded() {
     expect(cluster, "audit", 0, "channel.delete");
     assert_no_secret("the log", &cluster.controller().lines().concat());
     assert!(search_files(cluster.dir()) > 10);
+}
+
+#[test]
+fn deliveries_and_tests_set_and_clear_the_failure_of_a_channel() {
+    let cluster = &Cluster::start();
+    // The monitor accepts only the test of `notify add`, so the first real ping fails.
+    let counters = Arc::new((AtomicUsize::new(0), AtomicUsize::new(1)));
+    let (shared, (received, accepted_max)) = (Arc::clone(&counters), &*counters);
+    let port = http_mock::serve(move |request| {
+        let is_accepted = shared.0.fetch_add(1, SeqCst) < shared.1.load(SeqCst);
+        http_mock::response(if is_accepted { 200 } else { 404 }, request.target())
+    });
+    fs::write(cluster.dir().join("url"), format!("http://127.0.0.1:{port}/ping")).unwrap();
+    let _ = ctl(cluster, "notify add alive --ping --url-file url").ok();
+    let is_failing = || ctl(cluster, "notify list").ok().text().contains("failing");
+    wait::until("the failed delivery", || is_failing().then_some(()));
+    expect(
+        cluster,
+        "status --check",
+        FINDINGS,
+        "critical   Alerts do not arrive",
+    );
+
+    accepted_max.store(usize::MAX, SeqCst);
+    let before = received.load(SeqCst);
+    let _ = ctl(cluster, "notify test").ok();
+    assert!(!is_failing());
+    let _ = ctl(cluster, "status --check").ok();
+    wait::until("the retry", || {
+        (received.load(SeqCst) >= before + 2).then_some(())
+    });
+
+    accepted_max.store(0, SeqCst);
+    // The success of the retry can be recorded after the first test.
+    wait::until("the failed test", || {
+        expect(cluster, "notify test", FINDINGS, "delivery failed");
+        is_failing().then_some(())
+    });
 }
 
 /// Checks that API clients cannot use the controller's files, programs or cloud identity.
