@@ -403,6 +403,13 @@ impl Run {
     }
 }
 
+/// Cuts a long text after a word, and marks the omission.
 fn truncate_message(text: &str) -> String {
-    text.chars().take(MESSAGE_MAX).collect()
+    if text.chars().count() <= MESSAGE_MAX {
+        return text.to_owned();
+    }
+    let head: String = text.chars().take(MESSAGE_MAX - 2).collect();
+    // A very long word, such as a path, is cut instead of dropped.
+    let end = head.rfind(' ').filter(|end| *end > head.len() / 2);
+    format!("{} …", &head[..end.unwrap_or(head.len())])
 }

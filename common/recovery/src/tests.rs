@@ -203,6 +203,17 @@ fn a_failed_drill_cannot_be_resumed() {
 }
 
 #[test]
+fn a_long_message_is_cut_after_a_word_and_marked() {
+    let mut run = start(&json!([command("a")]));
+    run.steps[0].set_message(&"élément ".repeat(100));
+    let message = &run.steps[0].message;
+    assert!(
+        message.ends_with(" élément …") && message.chars().count() <= 600,
+        "{message}"
+    );
+}
+
+#[test]
 fn the_rpo_is_unknown_unless_every_restore_has_one() {
     let restore =
         |name: &str| json!({"name": name, "restore": {"source": "a/b", "agent": "web", "to": "/srv"}});

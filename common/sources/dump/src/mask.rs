@@ -69,18 +69,22 @@ impl Masker {
     pub fn prepare(definitions: &Client, rules: &Rules, key: &str, table: Option<&str>) -> Result<Self> {
         let schema = inspect(definitions)?;
         let only = table.map(|table| find(definitions, &schema, table)).transpose()?;
+        let mut problems = Problems::default();
         let mut masker = Self {
-            plan: Plan::new(rules, &schema, only.as_ref())?,
+            plan: Plan::new(rules, &schema, only.as_ref(), &mut problems),
             contents: None,
             note: None,
             key: key.into(),
         };
-        let mut problems = Problems::default();
+        let can_probe = problems.is_empty();
         if only.is_none() {
             let contents = masker.contents.insert(read_definitions(definitions)?);
             let omitted = strings::apply(rules, &mut contents.entries, &mut problems);
             masker.note =
                 (!omitted.is_empty()).then(|| format!("the rules omit {}", list_first(&omitted, LISTED_MAX)));
+        }
+        if !can_probe {
+            problems.check(rules)?;
         }
         let probes = &masker.plan.probes;
         let failures: Vec<Option<String>> = masker.session(definitions)?.query(&format!(
@@ -95,7 +99,7 @@ impl Masker {
                 None => {}
             }
         }
-        problems.into_result(rules).map(|()| masker)
+        problems.check(rules).map(|()| masker)
     }
 
     /// Writes an archive for `pg_restore`, and returns its number of rows. `rows` is the database of

@@ -324,14 +324,19 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
     fs::write(&dumped.rules, RULES).unwrap();
     let view = "CREATE VIEW login AS SELECT 'postgresql://shop:zqmarker@billing/shop' AS url";
     dumped.server.query_in("shop", view);
+    let column = "ALTER TABLE users ADD currency text DEFAULT 'zqmarker-currency'";
+    dumped.server.query_in("shop", column);
     let _ = dumped.cluster.backup(SOURCE).ok();
     let refused = dumped.mask(&into("refused.dump"), &[]);
     assert!(!refused.stderr.contains(MARKER));
-    assert_reports(
-        refused,
-        INVALID,
+    for expected in [
+        "column public.users.currency has no rule",
+        "column currency of table public.users contains a string that has no rule",
         "view public.login contains a string that has no rule",
-    );
+        "--propose-rules",
+    ] {
+        assert_reports(refused.clone(), INVALID, expected);
+    }
     assert!(!path("refused.dump").exists());
 
     let file = into("proposed.toml");
@@ -346,6 +351,7 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
         "profile = \"review\"",
         "gold = \"keep\"",
         "\"review\" # view public.login",
+        "\"review\" # column currency of table public.users",
         "\"review\" # trigger public.sessions hook",
     ] {
         assert!(proposed.contains(expected), "{proposed}");

@@ -9,6 +9,7 @@ use crate::{
     DumpError, Result,
     sql::{identifier, list, literal, quoted},
 };
+use holdfast_core::count_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of problems or objects in a message.
@@ -19,26 +20,49 @@ const EMAIL_LEN_MAX: usize = 40;
 
 /// The reasons why rules cannot be applied, each with its line, or 0 for a missing rule.
 #[derive(Default)]
-pub(super) struct Problems(BTreeSet<(usize, String)>);
+pub(super) struct Problems {
+    all: BTreeSet<(usize, String)>,
+    /// Whether a string has no rule. Messages do not show it, so they say where to find it.
+    has_unknown_string: bool,
+}
 
 impl Problems {
     pub fn add(&mut self, line: usize, text: String) {
-        self.0.insert((line, text));
+        self.all.insert((line, text));
     }
 
-    pub fn into_result(self, rules: &Rules) -> Result<()> {
-        if self.0.is_empty() {
+    pub fn add_unknown_string(&mut self, line: usize, place: &str) {
+        self.has_unknown_string = true;
+        self.add(line, format!("{place} contains a string that has no rule"));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// The list comes last, because a stored message can lose its end.
+    pub fn check(&self, rules: &Rules) -> Result<()> {
+        if self.is_empty() {
             return Ok(());
         }
-        let mut texts = Vec::from_iter(self.0.iter().take(LISTED_MAX).map(|(line, text)| match line {
+        let mut texts = Vec::from_iter(self.all.iter().take(LISTED_MAX).map(|(line, text)| match line {
             0 => text.clone(),
             line => format!("line {line}: {text}"),
         }));
-        if self.0.len() > LISTED_MAX {
-            texts.push(format!("and {} more", self.0.len() - LISTED_MAX));
+        if self.all.len() > LISTED_MAX {
+            texts.push(format!("and {} more", self.all.len() - LISTED_MAX));
         }
-        let text = format!("nothing was copied: {}; correct {}", texts.join("; "), rules.file);
-        Err(DumpError::invalid(text))
+        let advice = if self.has_unknown_string {
+            " (to list the strings, write a new proposal with `holdfastctl restore --propose-rules`)"
+        } else {
+            ""
+        };
+        Err(DumpError::invalid(format!(
+            "nothing was copied: {} has {}{advice}: {}",
+            rules.file,
+            count_of(self.all.len(), "problem"),
+            texts.join("; ")
+        )))
     }
 }
 
@@ -65,11 +89,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// With `only`, the other tables need no rules.
-    pub fn new(rules: &Rules, schema: &[Table], only: Option<&Name>) -> Result<Self> {
-        let (mut plan, mut problems) = (Self::default(), Problems::default());
+    /// With `only`, the other tables need no rules. The plan is usable only if this adds no problem.
+    pub fn new(rules: &Rules, schema: &[Table], only: Option<&Name>, problems: &mut Problems) -> Self {
+        let mut plan = Self::default();
         if only.is_none() {
-            find_unused(rules, schema, &mut problems);
+            find_unused(rules, schema, problems);
         }
         for table in schema
             .iter()
@@ -80,11 +104,11 @@ impl Plan {
                 continue;
             };
             if only.is_none() && !own.is_omitted {
-                check_foreign_keys(rules, table, own, &mut problems);
+                check_foreign_keys(rules, table, own, problems);
             }
-            plan.add_table(rules, table, own, &mut problems);
+            plan.add_table(rules, table, own, problems);
         }
-        problems.into_result(rules).map(|()| plan)
+        plan
     }
 
     fn add_table(&mut self, all: &Rules, table: &Table, rules: &TableRules, problems: &mut Problems) {

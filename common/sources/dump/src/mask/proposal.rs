@@ -63,9 +63,8 @@ pub(super) fn write_strings(entries: &[Entry]) -> (String, usize) {
     let mut listed = HashSet::new();
     let mut undecided = 0;
     for entry in entries {
-        let object = strings::describe(entry);
         for found in strings::of_entry(entry) {
-            let digest = found.digest();
+            let (digest, object) = (found.digest(), found.place(entry));
             if entry.is_any(&["COMMENT"]) {
                 text += &format!("# {digest} = \"keep\" # {object}\n");
                 continue;

@@ -25,6 +25,8 @@ const NUMBER_LEN_MIN: usize = 7;
 const DIGEST_LEN: usize = 24;
 /// Follows the name of a view in the name of the rule that has its query.
 const VIEW_RULE: &str = " _RETURN";
+/// Precedes each column and constraint in `CREATE TABLE`.
+const ITEM_INDENT: &str = "\n    ";
 
 /// A string that needs a rule.
 pub(super) struct Found {
@@ -33,12 +35,25 @@ pub(super) struct Found {
     pub text: String,
     /// The part of its line that precedes it.
     pub context: String,
+    /// If the statement creates a table, the column in whose definition it is.
+    pub column: Option<String>,
 }
 
 impl Found {
     /// The key of a rule that does not show the text.
     pub fn digest(&self) -> String {
         digest(&self.text)
+    }
+
+    /// Describes its object and, in a table, its column.
+    pub fn place(&self, entry: &Entry) -> String {
+        let object = describe(entry);
+        match &self.column {
+            Some(column) if entry.is_any(&["TABLE", "FOREIGN TABLE"]) => {
+                format!("column {column} of {object}")
+            }
+            _ => object,
+        }
     }
 }
 
@@ -79,11 +94,24 @@ pub(super) fn of_entry(entry: &Entry) -> Vec<Found> {
 pub(super) fn find(statement: &str) -> Vec<Found> {
     let mut found = Vec::new();
     let mut end = 0;
+    let mut column = None;
     while end < statement.len() {
         let start = end;
         let (len, text) = token(&statement[start..]);
         end += len;
-        let Some(text) = text else { continue };
+        let Some(text) = text else {
+            // Only tokens outside strings are read, so the name cannot be a part of a value.
+            let (before, word) = (&statement[..start], &statement[start..end]);
+            let is_identifier = word.starts_with(|first: char| matches!(first, 'a'..='z' | '_' | '"'));
+            if is_identifier && before.ends_with(ITEM_INDENT) {
+                column = Some(word);
+            } else if (word == "CONSTRAINT" && before.ends_with(ITEM_INDENT))
+                || (word == ")" && before.ends_with('\n'))
+            {
+                column = None;
+            }
+            continue;
+        };
         let context = statement[..start].rsplit('\n').next().unwrap_or_default();
         let is_name = NAME_CASTS.iter().any(|cast| statement[end..].starts_with(cast));
         // Partitions for the next period or range of numbers are created without a migration.
@@ -94,6 +122,7 @@ pub(super) fn find(statement: &str) -> Vec<Found> {
                 range: start..end,
                 text,
                 context: context.into(),
+                column: column.map(|name| name.replace(char::is_control, " ")),
             });
         }
     }
@@ -154,7 +183,7 @@ pub(super) fn apply(rules: &Rules, entries: &mut Vec<Entry>, problems: &mut Prob
                 Rule::Keep => {}
                 Rule::Replace(text) => statement.replace_range(found.range, &literal(text)),
                 _ if is_comment || *rule == Rule::Omit => omitted_by = Some(line),
-                _ => undecided.push(line),
+                _ => undecided.push((line, found.place(entry))),
             }
         }
         if let Some(line) = omitted_by {
@@ -167,8 +196,8 @@ pub(super) fn apply(rules: &Rules, entries: &mut Vec<Entry>, problems: &mut Prob
             continue;
         }
         // Messages are stored in the catalog, so they contain neither the string nor its digest.
-        for line in undecided {
-            problems.add(line, format!("{object} contains a string that has no rule"));
+        for (line, place) in undecided {
+            problems.add_unknown_string(line, &place);
         }
         if statement.as_bytes() != entry.statement() {
             entry.set_statement(statement.as_bytes());

@@ -2,7 +2,7 @@
 
 use super::{
     Rules,
-    plan::Plan,
+    plan::{Plan, Problems},
     proposal,
     schema::{Check, Class, Column, ForeignKey, Name, Table},
     strings,
@@ -77,9 +77,15 @@ fn schema() -> Vec<Table> {
     vec![users, orders, partition]
 }
 
+fn checked(rules: &Rules, schema: &[Table]) -> crate::Result<Plan> {
+    let mut problems = Problems::default();
+    let plan = Plan::new(rules, schema, None, &mut problems);
+    problems.check(rules).map(|()| plan)
+}
+
 fn plan(text: &str) -> Result<Plan, String> {
     let rules = Rules::parse("rules.toml", text);
-    (rules.and_then(|rules| Plan::new(&rules, &schema(), None))).map_err(|error| error.to_string())
+    (rules.and_then(|rules| checked(&rules, &schema()))).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -97,7 +103,7 @@ fn missing_and_wrong_rules_are_refused_with_their_lines() {
         (
             born,
             "",
-            "copied: column public.users.born has no rule; correct rules.toml",
+            "copied: rules.toml has 1 problem: column public.users.born has no rule",
         ),
         (
             "[public.orders]",
@@ -172,7 +178,7 @@ fn a_kept_column_needs_a_new_rule_when_its_type_can_hold_more() {
         tables[0].columns[0].class = class;
         let text = RULES.replace(r#"id = "keep""#, &format!("id = {rule:?}"));
         let rules = Rules::parse("rules.toml", &text).unwrap();
-        match (Plan::new(&rules, &tables, None).err(), needed) {
+        match (checked(&rules, &tables).err(), needed) {
             (None, None) => {}
             (Some(error), Some(needed)) => assert!(error.to_string().contains(needed), "{error}"),
             (error, _) => panic!("{rule} for {class:?}: {error:?}"),
@@ -194,7 +200,7 @@ fn names_of_objects_are_copied_with_their_schema() {
     let mut tables = schema();
     tables[0].columns[0].names_objects = true;
     let rules = Rules::parse("rules.toml", RULES).unwrap();
-    let plan = Plan::new(&rules, &tables, None).unwrap();
+    let plan = checked(&rules, &tables).unwrap();
     assert!(plan.tables[0].query.contains(r#"holdfast_mask.qualified("id")"#));
 }
 
@@ -206,7 +212,7 @@ fn the_result_of_an_expression_is_not_truncated() {
     tables[0].columns[1].len_max = Some(5);
     let text = "[public.users]\nid = 'keep'\nborn = 'keep'\nemail = { sql = 'md5(email)' }";
     let rules = Rules::parse("rules.toml", text).unwrap();
-    let plan = Plan::new(&rules, &tables, None).unwrap();
+    let plan = checked(&rules, &tables).unwrap();
     assert!(plan.tables[0].query.contains("CAST((md5(email)\n) AS text)"));
 }
 
@@ -219,7 +225,7 @@ fn the_elements_of_an_array_are_not_truncated() {
     tables[0].columns[1].is_text_array = true;
     let text = "[public.users]\nid = 'keep'\nborn = 'keep'\nemail = { sql = 'email || email' }";
     let rules = Rules::parse("rules.toml", text).unwrap();
-    let plan = Plan::new(&rules, &tables, None).unwrap();
+    let plan = checked(&rules, &tables).unwrap();
     assert!(
         plan.tables[0]
             .query
@@ -271,7 +277,7 @@ fn a_reference_to_a_generated_column_need_not_be_kept() {
     tables.truncate(2);
     tables[1].foreign_keys[0].columns[0].1 = "search".into();
     let rules = Rules::parse("rules.toml", RULES).unwrap();
-    assert!(Plan::new(&rules, &tables, None).is_ok());
+    assert!(checked(&rules, &tables).is_ok());
 }
 
 #[test]
@@ -285,7 +291,7 @@ fn a_check_that_depends_on_the_nulls_of_a_row_is_left_to_the_target() {
     });
     let text = RULES.replace(r#"id = "keep""#, r#"id = "pseudonym""#);
     let rules = Rules::parse("rules.toml", &text).unwrap();
-    let probes = Plan::new(&rules, &tables, None).unwrap().probes;
+    let probes = checked(&rules, &tables).unwrap().probes;
     assert!(probes.iter().all(|probe| !probe.query.contains("num_nonnulls")));
 }
 
@@ -311,6 +317,30 @@ fn strings_bodies_and_long_numbers_need_rules() {
         let texts = Vec::from_iter(strings::find(statement).into_iter().map(|found| found.text));
         assert_eq!(texts, expected, "{statement}");
     }
+}
+
+#[test]
+fn the_file_and_the_count_precede_a_long_list_of_problems() {
+    let mut problems = Problems::default();
+    for line in 1..=25 {
+        problems.add(line, "wrong".into());
+    }
+    let rules = Rules::parse("rules.toml", RULES).unwrap();
+    let error = problems.check(&rules).unwrap_err().to_string();
+    assert!(
+        error.contains("rules.toml has 25 problems: line 1: wrong;"),
+        "{error}"
+    );
+    assert!(error.ends_with("line 8: wrong; and 17 more"), "{error}");
+}
+
+#[test]
+fn the_column_of_a_string_is_never_taken_from_another_string() {
+    let statement = "CREATE TABLE t (\n    a text DEFAULT ('one\n    secret' || 'two'),\n    \
+        \"B c\" text DEFAULT 'three',\n    CONSTRAINT d CHECK (a <> 'four'),\n    e text\n)\nWITH (f='five');";
+    let found = strings::find(statement);
+    let columns = Vec::from_iter(found.iter().map(|found| found.column.as_deref()));
+    assert_eq!(columns, [Some("a"), Some("a"), Some("\"B c\""), None, None]);
 }
 
 #[test]
@@ -354,9 +384,7 @@ fn a_replaced_label_cannot_remain_inside_a_larger_value() {
         );
         let text = format!("{text}[holdfast_mask.strings]\nAlice = {label}");
         let rules = Rules::parse("rules.toml", &text).unwrap();
-        let error = Plan::new(&rules, &tables, None)
-            .err()
-            .map(|error| error.to_string());
+        let error = checked(&rules, &tables).err().map(|error| error.to_string());
         assert_eq!(error.is_some(), is_refused, "{text}");
         if let Some(error) = error {
             let expected = "line 5: public.users.managers can contain the enum label that line 10 replaces";
