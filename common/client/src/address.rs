@@ -54,10 +54,12 @@ pub fn parse_at(text: &str) -> Result<At> {
             u64::try_from(time.as_millisecond()).map_err(|_| invalid(format!("{text:?} is before 1970")))?;
         return Ok(At::Time(millis));
     }
-    Err(
-        invalid(format!("{text:?} is not `latest`, a snapshot ID or a time"))
-            .with_hint("use a time such as \"2027-03-01 14:00 CET\" or \"1 hour ago\", or see: holdfastctl get snapshots"),
-    )
+    Err(invalid(format!(
+        "{text:?} is not `latest`, a snapshot ID or a time; a label does not select a snapshot"
+    ))
+    .with_hint(
+        "use a time such as \"2027-03-01 14:00 CET\" or \"1 hour ago\", or see: holdfastctl get snapshots",
+    ))
 }
 
 /// Parses a time that is not ambiguous.
