@@ -20,6 +20,8 @@ use std::collections::BTreeMap;
 pub const READ_ACTION: &str = "content.read";
 /// The action that follows `cluster.init` if the log has the outcome of every backup and test from the start.
 pub const ALL_OUTCOMES: &str = "audit.enable-outcomes";
+/// The action that follows `policy.change`. Its object is `POLICY: SOURCE SOURCE ...`.
+pub const POLICY_SOURCES: &str = "policy.affect";
 /// The number of this catalog's own audit log. Imported logs are numbered from 1.
 pub const OWN_LOG: u32 = 0;
 

@@ -1,6 +1,6 @@
 //! Adds audit records up by source, and collects those that the report lists.
 
-use crate::catalog::model::Audit;
+use crate::catalog::{audit::POLICY_SOURCES, model::Audit};
 use holdfast_core::{SourceRef, UnixMillis, exact_time, limits};
 use holdfast_net::{
     audit::OK,
@@ -26,6 +26,8 @@ enum Kind {
     SourceApplied,
     SourceChanged,
     SourceDeleted,
+    /// Names the sources of a policy that has changed.
+    PolicySources,
     /// A setting that can affect several sources.
     SharedSetting,
     /// A shared setting was applied, perhaps without a change.
@@ -44,6 +46,7 @@ impl Kind {
             _ if record.outcome != OK => return None,
             "backup.copy" => Self::Copy,
             "source.put" | "source.register" | "source.take-over" => Self::SourceApplied,
+            POLICY_SOURCES => Self::PolicySources,
             "source.delete" => Self::SourceDeleted,
             "policy.put" | "store.put" | "group.put" | "plan.put" => Self::SharedApplied,
             "policy.delete" | "store.delete" | "group.delete" | "plan.delete" => Self::SharedDeleted,
@@ -105,10 +108,19 @@ impl Ledger {
         }
         match kind {
             // Only the first one is listed, because a later change has its own record. The first one can change the
-            // built-in policy, or the policy of a new group's members.
+            // policy of a new group's members.
             Kind::SharedApplied if !self.shared.insert(shared_key(&record)) => return,
             Kind::SharedDeleted => {
                 self.shared.remove(&shared_key(&record));
+            }
+            // The preceding record lists the change itself.
+            Kind::PolicySources => {
+                if self.period.contains(&record.at) {
+                    for name in record.object.split(' ').flat_map(str::parse::<SourceRef>) {
+                        count(self.sources.entry(name).or_default(), kind, &record);
+                    }
+                }
+                return;
             }
             _ => {}
         }
@@ -170,7 +182,7 @@ impl Ledger {
             .split([' ', '@'])
             .map(|word| word.parse::<SourceRef>().ok());
         match kind {
-            Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => None,
+            Kind::PolicySources | Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => None,
             // A client names the source anywhere, as in `export of SOURCE`. Its claim must not create a source.
             Kind::LocalRestore => words.flatten().find(|source| self.sources.contains_key(source)),
             _ => words.next().flatten(),
@@ -215,7 +227,7 @@ fn count(activity: &mut Activity, kind: Kind, record: &Audit) {
         Kind::Test => add(&mut activity.tests),
         Kind::Restore | Kind::LocalRestore => add(&mut activity.restores),
         Kind::Copy => activity.copies += 1,
-        Kind::SourceChanged | Kind::SourceDeleted => activity.changes += 1,
+        Kind::SourceChanged | Kind::SourceDeleted | Kind::PolicySources => activity.changes += 1,
         Kind::SourceApplied | Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => {}
     }
 }

@@ -154,6 +154,21 @@ fn an_action_is_a_change_unless_it_is_known_to_be_none() {
 }
 
 #[test]
+fn a_changed_policy_counts_for_its_sources_and_is_listed_once() {
+    let records = log(&[
+        init(10),
+        (11, "source.put", "web/other", OK),
+        (99, "policy.affect", "standard: web/a", OK),
+        (100, "policy.change", "standard (keep.daily: 14 -> 2)", OK),
+        (100, "policy.affect", "standard: web/a web/b", OK),
+    ]);
+    let report = report(&[records], 100, 200);
+    let changes = Vec::from_iter(report.sources.iter().map(|activity| activity.changes));
+    assert_eq!(changes, [1, 1, 0]);
+    assert_eq!(report.events.len(), 1);
+}
+
+#[test]
 fn a_copy_that_was_recorded_again_counts_once() {
     let records = log(&[
         init(10),

@@ -46,7 +46,7 @@ pub struct Activity {
     pub restores: Tally,
     /// How often a secondary store caught up with new backups.
     pub copies: u64,
-    /// Changes to the source's own settings.
+    /// Changes to the source's settings and to its policy.
     pub changes: u64,
 }
 

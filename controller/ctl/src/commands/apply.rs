@@ -280,9 +280,7 @@ async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Curr
             let Ok(policy) = Policy::from_json(&row.document_text) else {
                 continue;
             };
-            if !row.built_in {
-                existing.push(Document::Policy(Box::new(policy.clone())));
-            }
+            existing.push(Document::Policy(Box::new(policy.clone())));
             current.policies.insert(policy.name.to_string(), policy);
         }
     }

@@ -21,7 +21,7 @@ use crate::{
     wire::{invalid, wire_ref},
 };
 use holdfast_core::{Name, limits};
-use holdfast_policy::{Policy, Schedule};
+use holdfast_policy::{Policy, STANDARD, Schedule};
 use holdfast_proto::v1;
 use std::collections::BTreeMap;
 
@@ -68,7 +68,11 @@ impl Control {
             time_zone: policy.time_zone.unwrap_or(default_zone(&self.catalog.view())?),
         };
         match self.propose(actor, &request.request_id, command).await? {
-            Reply::Put { created, changed } => Ok(v1::PutPolicyResponse { created, changed }),
+            Reply::Put { created, changed } => Ok(v1::PutPolicyResponse {
+                // The built-in policy exists before its first record.
+                created: created && request.name != STANDARD,
+                changed,
+            }),
             other => Err(unexpected(&other)),
         }
     }

@@ -182,4 +182,14 @@ fn a_changed_setting_is_recorded_with_its_old_and_new_value() {
     let changes = audit.iter().filter(|record| record["action"] == "policy.change");
     let changes: Vec<_> = changes.map(|record| record["object"].as_str().unwrap()).collect();
     assert_eq!(changes, ["files (keep.daily: 7 -> 30)"]);
+
+    // The first edit of the built-in policy is a change too.
+    let document = "kind: Policy\nname: standard\nschedule: \"0 1 * * *\"\nkeep: {daily: 2}\n";
+    fs::write(cluster.dir().join("standard.yaml"), document).unwrap();
+    let diff = cluster.ctl(["diff", "-f", "standard.yaml"]).expect_code(FINDINGS);
+    assert!(diff.text().contains("-   daily: 14"), "{}", diff.text());
+    let applied = cluster.ctl(["apply", "-f", "standard.yaml"]).ok();
+    assert!(applied.text().contains("policy standard: changed"));
+    let audit = cluster.ctl(["audit", "-o", "json"]).ok();
+    assert!(audit.text().contains("standard (keep.daily: 14 -> 2; "));
 }

@@ -3,19 +3,24 @@
 use super::setting::{Setting, given_options};
 use crate::{
     apply::is_audited,
-    audit::{ALL_OUTCOMES, AuditChange},
+    audit::{ALL_OUTCOMES, AuditChange, POLICY_SOURCES},
     command::{Command, Proposal, Reply},
     error::Result,
     keys,
     kv::{Read, Txn},
-    model::{Audit, Job, JobState, JobWork, Purpose, RestoreSpec, SourceRestoreSpec, TokenRole, Verdict},
+    model::{
+        Audit, Job, JobState, JobWork, Purpose, RestoreSpec, Source, SourceRestoreSpec, TokenRole, Verdict,
+    },
     query::Queries as _,
 };
-use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_job::undo::Undo;
 pub(super) use holdfast_net::audit::chain;
 use holdfast_net::audit::{OK, REFUSED};
 use serde::{Deserialize, Serialize};
+
+/// Maximum number of sources that one record names.
+const SOURCES_PER_RECORD: usize = 32;
 
 /// The sequence number and hash of the newest audit record.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,7 +136,34 @@ pub(crate) fn record_changes<R: Read>(
         after.action,
         changes,
         OK.to_owned(),
-    )
+    )?;
+    if let Command::PutPolicy { name, .. } | Command::DeletePolicy { name } = &proposal.command {
+        for sources in sources_with_policy(txn, name)?.chunks(SOURCES_PER_RECORD) {
+            let object = format!("{name}: {}", sources.join(" "));
+            append(
+                txn,
+                now,
+                proposal.requester(),
+                POLICY_SOURCES,
+                object,
+                OK.to_owned(),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn sources_with_policy<R: Read>(txn: &Txn<'_, R>, policy: &Name) -> Result<Vec<String>> {
+    let mut sources = Vec::new();
+    for Source { source, .. } in txn.all(&[keys::SOURCE])? {
+        if txn
+            .source_plan(&source)?
+            .is_some_and(|plan| plan.policy == *policy)
+        {
+            sources.push(source.to_string());
+        }
+    }
+    Ok(sources)
 }
 
 fn append<R: Read>(

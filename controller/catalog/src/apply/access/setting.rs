@@ -3,11 +3,13 @@
 use crate::{
     command::Command,
     error::Result,
+    merges::built_in_document,
     model::{GroupChange, ReplicaChange},
     query::{Queries, groups::GroupQueries as _},
     recovery::{RecoveryChange, RecoveryQueries as _},
     settings::{SettingsChange, SettingsQueries as _},
 };
+use holdfast_core::Name;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,16 +29,17 @@ impl Setting {
     pub fn read(view: &impl Queries, command: &Command) -> Result<Option<Self>> {
         let parsed = |document: &str| serde_json::from_str::<Value>(document).unwrap_or_default();
         let (action, name, document) = match command {
-            Command::PutPolicy { name, .. } => (
-                "policy.change",
-                name.to_string(),
-                view.policy(name)?.map(|policy| parsed(&policy.document)),
-            ),
+            Command::PutPolicy { name, .. } | Command::DeletePolicy { name } => {
+                // The built-in values enter the hash chain, so a change to them needs a new cluster level.
+                let applied = view.policy(name)?.map(|policy| policy.document);
+                let document = applied.or_else(|| built_in_document(name));
+                ("policy.change", name.to_string(), document.as_deref().map(parsed))
+            }
             Command::PutSource { source: name, .. } | Command::PutSourceSpec { source: name, .. } => {
                 let policy = view.source_plan(name)?.map(|plan| plan.policy);
                 let document = view.source(name)?.map(|source| {
                     json!({
-                        "policy": policy,
+                        "policy": policy_value(policy.as_ref()),
                         "limits": source.limits,
                         "files": source.files,
                         "postgres": source.postgres,
@@ -54,7 +57,11 @@ impl Setting {
             Command::Group(GroupChange::Put(spec)) => (
                 "group.change",
                 spec.name.to_string(),
-                view.group(&spec.name)?.map(|group| json!(group.spec)),
+                view.group(&spec.name)?.map(|group| {
+                    let mut document = json!(group.spec);
+                    document["policy"] = policy_value(group.spec.policy.as_ref());
+                    document
+                }),
             ),
             Command::Replica(ReplicaChange::Put { id, .. })
             | Command::Settings(SettingsChange::PutStore { id, .. }) => {
@@ -90,6 +97,11 @@ impl Setting {
         let text = format!("{} ({})", self.name, changes.join("; "));
         (!changes.is_empty()).then(|| text.chars().take(CHANGES_LEN_MAX).collect())
     }
+}
+
+/// An assigned policy as documents spell it. There, an unset policy differs from `none`.
+fn policy_value(policy: Option<&Name>) -> Value {
+    policy.map_or("none", Name::as_str).into()
 }
 
 /// Describes the options of a job that are set, as ` with PATH: VALUE; ...`.

@@ -62,6 +62,56 @@ fn a_source_gets_the_policy_that_its_document_names() {
     assert_eq!(policy(&world).as_deref(), Some("standard"));
 }
 
+/// Applies a command as an administrator, and returns the action and object of each record that it adds.
+fn audited(world: &mut World, command: Command) -> Vec<String> {
+    let last = world.kv.audit(None, 1).unwrap().items[0].sequence;
+    world.propose(Actor::Admin(name("alice")), None, command);
+    let records = world.kv.audit(None, 100).unwrap().items.into_iter().rev();
+    let added = records.filter(|record| record.sequence > last);
+    Vec::from_iter(added.map(|record| format!("{} {}", record.action, record.object)))
+}
+
+/// Every version must write these records, because they are part of the hash chain.
+#[test]
+fn the_built_in_policy_is_audited_with_its_values_and_its_sources() {
+    let mut world = World::new();
+    world.ok(put_source(PolicyChange::Is(name("standard"))));
+    let put = Command::PutPolicy {
+        name: name("standard"),
+        document: r#"{"kind": "Policy", "name": "standard", "keep": {"daily": 2}}"#.into(),
+        time_zone: "UTC".into(),
+    };
+    let affected = format!("policy.affect standard: {}", source());
+    let change = "policy.change standard (keep.daily: 14 -> 2; keep.monthly: 12 -> unset; \
+                  keep.recovery: \"14d\" -> unset; keep.weekly: 8 -> unset; \
+                  schedule: \"0 1 * * *\" -> unset; spread: \"2h\" -> unset)";
+    assert_eq!(
+        audited(&mut world, put),
+        ["policy.put standard", change, affected.as_str()]
+    );
+
+    let delete = Command::DeletePolicy {
+        name: name("standard"),
+    };
+    let records = audited(&mut world, delete.clone());
+    assert!(
+        records[1].starts_with("policy.change standard (keep.daily: 2 -> 14; "),
+        "{records:?}"
+    );
+    assert_eq!(records[2..], [affected]);
+    assert_eq!(audited(&mut world, delete), ["policy.delete standard"]);
+}
+
+#[test]
+fn the_removal_of_a_policy_is_audited_as_none() {
+    let mut world = World::new();
+    world.ok(put_source(PolicyChange::Is(name("standard"))));
+    assert_eq!(
+        audited(&mut world, put_source(PolicyChange::None))[1],
+        format!(r#"source.change {} (policy: "standard" -> "none")"#, source())
+    );
+}
+
 #[test]
 fn a_manual_backup_takes_over_a_scheduled_one_that_has_not_started() {
     let mut world = World::new();

@@ -93,13 +93,7 @@ impl ChangeSet {
 
     /// Returns one change per document, after the controller has checked the stores and policies. Changes nothing.
     pub(crate) async fn preview(&self, cluster: &Cluster) -> Result<Vec<Change>> {
-        let mut current = self.validate(cluster).await?;
-        // Show an edit of the built-in policy as a change to it.
-        for policy in current.policies.values() {
-            let document = Document::Policy(Box::new(policy.clone()));
-            current.documents.entry(document.title()).or_insert(document);
-        }
-        let mut changes = self.compare(&current)?;
+        let mut changes = self.changes(cluster).await?;
         for (document, change) in self.documents.iter().zip(&mut changes) {
             let checked = self.check(cluster, document).await?;
             change.notes = checked.notes;

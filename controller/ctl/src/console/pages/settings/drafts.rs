@@ -111,11 +111,8 @@ impl Draft {
         let outcome = set.apply(cluster, current, |_| {}).await?;
         // After an approval, only the remaining documents are submitted.
         set.documents.drain(..outcome.applied.len());
-        for (change, mut applied) in changes.drain(..outcome.applied.len()).zip(outcome.applied) {
-            // The controller reports the first edit of the built-in policy as a creation.
-            if applied.outcome == "created" && change.before.is_some() {
-                applied.outcome = "changed";
-            }
+        changes.drain(..outcome.applied.len());
+        for applied in outcome.applied {
             self.applied
                 .push(context! { title => applied.title, outcome => applied.outcome });
         }
