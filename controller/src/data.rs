@@ -457,10 +457,14 @@ impl DataService for Data {
         request: Request<pb::ReportLocalRestoreRequest>,
     ) -> Result<Response<pb::ReportLocalRestoreResponse>, Status> {
         let client = reads::client(&request)?;
-        let pb::ReportLocalRestoreRequest { description, outcome } = request.into_inner();
+        let pb::ReportLocalRestoreRequest {
+            description,
+            outcome,
+            is_masked_copy,
+        } = request.into_inner();
         let noted = self
             .reads
-            .note_local_restore(client.as_ref(), &description, &outcome)
+            .note_local_restore(client.as_ref(), &description, &outcome, is_masked_copy)
             .await;
         respond(noted.map(|()| pb::ReportLocalRestoreResponse {}))
     }

@@ -21,10 +21,20 @@ pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapsh
     Opener::new(cluster).await?.open(&row).await
 }
 
+/// What a restore on this machine delivers. The audit log names the two differently.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// The data as it was backed up.
+    Original,
+    /// A copy with masked values, which recovers nothing.
+    MaskedCopy,
+}
+
 /// Runs a restore on this machine, and reports its start and its outcome to the audit log. It writes into `directory`,
 /// or else into a server or command.
 pub async fn audited<T>(
     cluster: &Cluster,
+    delivery: Delivery,
     source: &str,
     directory: Option<&Path>,
     restore: impl Future<Output = Result<T>>,
@@ -33,20 +43,21 @@ pub async fn audited<T>(
         Some(directory) => format!("{source} to {}", directory.display()),
         None => source.to_owned(),
     };
-    report(cluster, &description, "").await;
+    report(cluster, delivery, &description, "").await;
     let restored = restore.await;
     let outcome = restored
         .as_ref()
         .map_or_else(|fault| fault.kind.as_str(), |_| "ok");
-    report(cluster, &description, outcome).await;
+    report(cluster, delivery, &description, outcome).await;
     restored
 }
 
 /// A failure is ignored, because the controller audits the restore's reads in any case.
-async fn report(cluster: &Cluster, description: &str, outcome: &str) {
+async fn report(cluster: &Cluster, delivery: Delivery, description: &str, outcome: &str) {
     let request = v1::ReportLocalRestoreRequest {
         description: description.into(),
         outcome: outcome.into(),
+        is_masked_copy: delivery == Delivery::MaskedCopy,
     };
     let mut client = DataServiceClient::new(cluster.connection.clone());
     let _ = tokio::time::timeout(REPORT_WAIT, client.report_local_restore(request)).await;

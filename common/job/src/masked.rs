@@ -13,6 +13,11 @@ pub struct MaskedCopy<Replay> {
     pub replay: Option<Replay>,
 }
 
+/// Whether the options of a job are a [`MaskedCopy`]. Other fields are ignored, so that every version agrees.
+pub fn is_masked_copy(options: &str) -> bool {
+    serde_json::from_str::<serde_json::Value>(options).is_ok_and(|options| options.get("masked").is_some())
+}
+
 /// How far a physical backup is recovered.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

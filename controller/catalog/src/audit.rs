@@ -113,6 +113,8 @@ pub enum AuditChange {
     LocalOutcome {
         object: String,
         error: Option<ErrorKind>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_masked_copy: bool,
     },
     /// Records that a secondary store has a snapshot and the source's earlier ones.
     Copied {
@@ -128,6 +130,11 @@ impl AuditChange {
         match self {
             Self::Read { object } => (READ_ACTION, object.clone()),
             Self::LocalRestore { object } => ("restore.local", object.clone()),
+            Self::LocalOutcome {
+                object,
+                is_masked_copy: true,
+                ..
+            } => ("masked-copy.local.finish", object.clone()),
             Self::LocalOutcome { object, .. } => ("restore.local.finish", object.clone()),
             Self::Copied {
                 source,

@@ -140,6 +140,7 @@ impl ReadAudit {
         client: Option<&Actor>,
         description: &str,
         outcome: &str,
+        is_masked_copy: bool,
     ) -> Result<()> {
         let Some(actor) = client.filter(|_| !description.is_empty()) else {
             return Ok(());
@@ -154,13 +155,22 @@ impl ReadAudit {
         } else if level::in_force(&self.catalog.view())? >= level::OUTCOMES {
             let error =
                 (outcome != "ok").then(|| ErrorKind::from_wire(outcome).unwrap_or(ErrorKind::Internal));
+            let what = if is_masked_copy {
+                "masked copies"
+            } else {
+                "restores"
+            };
             let whole = format!(
-                "local restores with the outcome {}",
+                "local {what} with the outcome {}",
                 error.map_or("ok", ErrorKind::as_str)
             );
             if let Some(object) = self.unrecorded(actor, None, &whole, Some(object)) {
-                self.record(actor, AuditChange::LocalOutcome { object, error })
-                    .await?;
+                let change = AuditChange::LocalOutcome {
+                    object,
+                    error,
+                    is_masked_copy,
+                };
+                self.record(actor, change).await?;
             }
         }
         Ok(())

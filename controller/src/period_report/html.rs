@@ -22,6 +22,7 @@ pub(crate) fn html(report: &Report) -> String {
             activity.last_backup.clone().unwrap_or_else(|| "none".into()),
             activity.tests.to_string(),
             activity.restores.to_string(),
+            activity.masked_copies.to_string(),
             activity.copies.to_string(),
             activity.changes.to_string(),
         ]
@@ -32,6 +33,7 @@ pub(crate) fn html(report: &Report) -> String {
         "Last backup",
         "Tests",
         "Restores",
+        "Masked copies",
         "Copies",
         "Changes",
     ];

@@ -22,6 +22,8 @@ enum Kind {
     Restore,
     /// A restore that a client described in its own words.
     LocalRestore,
+    MaskedCopy,
+    LocalMaskedCopy,
     Copy,
     SourceApplied,
     SourceChanged,
@@ -42,6 +44,8 @@ impl Kind {
             "test-restore.finish" | "drill-restore.finish" => Self::Test,
             "restore.finish" | "undo.finish" => Self::Restore,
             "restore.local.finish" => Self::LocalRestore,
+            "masked-copy.finish" => Self::MaskedCopy,
+            "masked-copy.local.finish" => Self::LocalMaskedCopy,
             // The other actions have no effect if they are refused.
             _ if record.outcome != OK => return None,
             "backup.copy" => Self::Copy,
@@ -184,7 +188,9 @@ impl Ledger {
         match kind {
             Kind::PolicySources | Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => None,
             // A client names the source anywhere, as in `export of SOURCE`. Its claim must not create a source.
-            Kind::LocalRestore => words.flatten().find(|source| self.sources.contains_key(source)),
+            Kind::LocalRestore | Kind::LocalMaskedCopy => {
+                words.flatten().find(|source| self.sources.contains_key(source))
+            }
             _ => words.next().flatten(),
         }
     }
@@ -226,6 +232,7 @@ fn count(activity: &mut Activity, kind: Kind, record: &Audit) {
         }
         Kind::Test => add(&mut activity.tests),
         Kind::Restore | Kind::LocalRestore => add(&mut activity.restores),
+        Kind::MaskedCopy | Kind::LocalMaskedCopy => add(&mut activity.masked_copies),
         Kind::Copy => activity.copies += 1,
         Kind::SourceChanged | Kind::SourceDeleted | Kind::PolicySources => activity.changes += 1,
         Kind::SourceApplied | Kind::SharedSetting | Kind::SharedApplied | Kind::SharedDeleted => {}

@@ -169,6 +169,21 @@ fn a_changed_policy_counts_for_its_sources_and_is_listed_once() {
 }
 
 #[test]
+fn masked_copies_are_not_restores() {
+    let records = log(&[
+        init(10),
+        (11, "source.put", "web/a", OK),
+        (20, "masked-copy.finish", "web/a on web (JOB)", OK),
+        (21, "masked-copy.finish", "web/a on web (JOB)", "invalid: failed"),
+        (22, "masked-copy.local.finish", "web/a --mask", OK),
+    ]);
+    let report = report(&[records], 10, NOW);
+    assert_eq!(report.sources[0].masked_copies, Tally { ok: 2, failed: 1 });
+    assert_eq!(report.sources[0].restores, Tally::default());
+    assert_eq!(report.events.len(), 3);
+}
+
+#[test]
 fn a_copy_that_was_recorded_again_counts_once() {
     let records = log(&[
         init(10),

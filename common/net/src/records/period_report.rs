@@ -44,6 +44,8 @@ pub struct Activity {
     pub tests: Tally,
     /// Restores, undos and exports.
     pub restores: Tally,
+    /// Masked copies, including those that their rules stopped.
+    pub masked_copies: Tally,
     /// How often a secondary store caught up with new backups.
     pub copies: u64,
     /// Changes to the source's settings and to its policy.

@@ -13,7 +13,7 @@ use crate::{
     selector::Selector,
 };
 use holdfast_client::{
-    data::{Opener, audited},
+    data::{Delivery, Opener, audited},
     events::history_of,
     journal, latest,
     restore::{RecoveryOptions, Shortfall},
@@ -208,7 +208,7 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         message!("exporting {}@{}", row.source, row.id);
         let description = format!("export of {}@{}", row.source, row.id);
         let adding = async { Ok(export.add(snapshot, encoded).await?) };
-        audited(cluster, &description, Some(&args.to), adding).await?;
+        audited(cluster, Delivery::Original, &description, Some(&args.to), adding).await?;
     }
     let mut by_journal = BTreeMap::<_, Vec<_>>::new();
     for chosen in chosen

@@ -13,7 +13,10 @@ use crate::{
     output::Format,
     prompt,
 };
-use holdfast_client::{data::audited, undo::ClusterHistory};
+use holdfast_client::{
+    data::{Delivery, audited},
+    undo::ClusterHistory,
+};
 use holdfast_core::{
     ErrorKind, Fault, Result, SourceRef,
     fault::{conflict, invalid, io, unsupported},
@@ -188,7 +191,9 @@ impl Prepared {
         let phase = if commit { "commit" } else { "preview" };
         let undoing = Box::pin(in_phase(phase, &self.source, self.execute(cluster, commit)));
         match &self.description {
-            Some(description) if commit => audited(cluster, description, None, undoing).await,
+            Some(description) if commit => {
+                audited(cluster, Delivery::Original, description, None, undoing).await
+            }
             _ => undoing.await,
         }
     }

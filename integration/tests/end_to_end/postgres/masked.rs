@@ -75,6 +75,22 @@ fn deliver(cluster: &Cluster, base: &Path, rules: &Path) -> Server {
     staging
 }
 
+fn assert_reports_only_masked_copies(cluster: &Cluster) {
+    let report = cluster.ctl(["audit", "report", "--format", "json"]).ok().json();
+    let total = |kind: &str, outcome: &str| -> u64 {
+        let sources = report["sources"].as_array().unwrap().iter();
+        sources
+            .map(|source| source[kind][outcome].as_u64().unwrap())
+            .sum()
+    };
+    assert!(total("masked_copies", "ok") > 0, "{report}");
+    assert_eq!(
+        total("restores", "ok") + total("restores", "failed"),
+        0,
+        "{report}"
+    );
+}
+
 fn assert_has_no_marker(staging: &Server) {
     staging.execute("CHECKPOINT");
     assert!(!has_marker(staging.data()));
@@ -357,4 +373,5 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
         assert!(proposed.contains(expected), "{proposed}");
     }
     assert!(!proposed.contains(MARKER), "{proposed}");
+    assert_reports_only_masked_copies(&dumped.cluster);
 }

@@ -14,7 +14,7 @@ use crate::{
     query::Queries as _,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
-use holdfast_job::undo::Undo;
+use holdfast_job::{masked::is_masked_copy, undo::Undo};
 pub(super) use holdfast_net::audit::chain;
 use holdfast_net::audit::{OK, REFUSED};
 use serde::{Deserialize, Serialize};
@@ -105,12 +105,16 @@ pub(in crate::apply) fn record_outcome<R: Read>(
             state.as_str()
         ),
     };
+    let work = match &job.work {
+        JobWork::RestoreSource(spec) if !spec.dry_run && is_masked_copy(&spec.options) => "masked-copy",
+        work => work.name(),
+    };
     let object = format!("{} on {} ({})", job.source, job.agent, job.id);
     append(
         txn,
         now,
         job.requested_by.clone(),
-        &format!("{}.finish", job.work.name()),
+        &format!("{work}.finish"),
         object,
         result,
     )

@@ -20,7 +20,7 @@ use crate::{
     rows::AuditRow,
 };
 use file::{Export, Header};
-use holdfast_client::data::audited;
+use holdfast_client::data::{Delivery, audited};
 use holdfast_core::{
     ClusterId, Result,
     fault::{conflict, findings, invalid, io, unsupported},
@@ -101,6 +101,7 @@ pub(crate) struct RestoreRecord {
     /// `None` if the restore is not recorded.
     description: Option<String>,
     directory: Option<PathBuf>,
+    delivery: Delivery,
 }
 
 impl RestoreRecord {
@@ -117,8 +118,16 @@ impl RestoreRecord {
         );
         words.extend(dump.rename.iter().flat_map(|name| ["--as", name]));
         words.extend(args.server.replace.then_some("--replace"));
+        words.extend(dump.mask.is_some().then_some("--mask"));
+        // A proposal of rules restores nothing. The controller records its reads.
+        let restores = !args.files.dry_run && !dump.propose_rules;
         Self {
-            description: (args.agent.is_none() && !args.files.dry_run).then(|| words.join(" ")),
+            delivery: if dump.mask.is_some() {
+                Delivery::MaskedCopy
+            } else {
+                Delivery::Original
+            },
+            description: (args.agent.is_none() && restores).then(|| words.join(" ")),
             directory: args.to.clone(),
         }
     }
@@ -130,7 +139,16 @@ impl RestoreRecord {
         restore: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         match &self.description {
-            Some(description) => audited(cluster, description, self.directory.as_deref(), restore).await,
+            Some(description) => {
+                audited(
+                    cluster,
+                    self.delivery,
+                    description,
+                    self.directory.as_deref(),
+                    restore,
+                )
+                .await
+            }
             None => restore.await,
         }
     }

@@ -70,6 +70,7 @@ columns! {
     "LAST BACKUP" => row.last_backup.as_deref().unwrap_or("none"),
     "TESTS" => row.tests,
     "RESTORES" => row.restores,
+    "MASKED COPIES" => row.masked_copies,
     "COPIES" => row.copies,
     "CHANGES" => row.changes,
 }
