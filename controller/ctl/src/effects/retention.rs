@@ -190,6 +190,7 @@ fn describe(preview: &v1::PreviewRetentionResponse) -> String {
     lines.join("\n")
 }
 
+/// The size is an upper bound, because garbage collection leaves packs that are still mostly in use.
 fn amount(snapshots: u64, journal_files: u64, freed_bytes: Option<u64>) -> String {
     let counts = match (snapshots, journal_files) {
         (0, 0) => return "nothing that is stored now".into(),
@@ -203,13 +204,24 @@ fn amount(snapshots: u64, journal_files: u64, freed_bytes: Option<u64>) -> Strin
     };
     format!(
         "{counts} ({})",
-        freed_bytes.map_or_else(|| "size unknown".to_owned(), bytes)
+        freed_bytes.map_or_else(
+            || "size unknown".to_owned(),
+            |freed| format!("up to {}", bytes(freed))
+        )
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_freed_space_is_an_upper_bound() {
+        assert_eq!(
+            amount(2, 0, Some(4096)),
+            format!("2 snapshots (up to {})", bytes(4096))
+        );
+    }
 
     #[test]
     fn the_text_names_the_deletions_and_the_lost_period() {
