@@ -11,7 +11,7 @@ use crate::{
     model::{
         Audit, Job, JobState, JobWork, Purpose, RestoreSpec, Source, SourceRestoreSpec, TokenRole, Verdict,
     },
-    query::Queries as _,
+    query::{Queries as _, groups::GroupQueries as _},
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_job::{masked::is_masked_copy, undo::Undo};
@@ -157,6 +157,7 @@ pub(crate) fn record_changes<R: Read>(
     Ok(())
 }
 
+/// The sources that use a policy, directly or through their group.
 fn sources_with_policy<R: Read>(txn: &Txn<'_, R>, policy: &Name) -> Result<Vec<String>> {
     let mut sources = Vec::new();
     for Source { source, .. } in txn.all(&[keys::SOURCE])? {
@@ -165,6 +166,11 @@ fn sources_with_policy<R: Read>(txn: &Txn<'_, R>, policy: &Name) -> Result<Vec<S
             .is_some_and(|plan| plan.policy == *policy)
         {
             sources.push(source.to_string());
+        }
+    }
+    for group in txn.groups()? {
+        if group.spec.policy.as_ref() == Some(policy) {
+            sources.extend(group.spec.members.iter().map(ToString::to_string));
         }
     }
     Ok(sources)
