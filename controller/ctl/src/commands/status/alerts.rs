@@ -130,13 +130,16 @@ impl Alert {
         escape(&format!("{title}{}", subject.unwrap_or_default()))
     }
 
-    /// The first line starts with the severity.
+    /// Every problem starts with the label `warning`, whatever its severity, because scripts search for that.
     fn lines(&self, is_explained: bool) -> String {
-        let (severity, explanation) = (escape(&self.severity), &self.explanation);
         if !is_explained {
-            return format!("{severity:<10} {}\n", self.text);
+            return format!("warning    {}\n", self.text);
         }
-        let mut text = format!("{severity:<10} {}\n", escape(&explanation.title));
+        let explanation = &self.explanation;
+        let mut text = match self.severity.as_str() {
+            WARNING => format!("warning    {}\n", escape(&explanation.title)),
+            severity => format!("warning    {} ({severity})\n", escape(&explanation.title)),
+        };
         let subject = explanation.subject.as_ref().map(|subject| format!("{subject}: "));
         let mut add_line = |label: &str, value: &str| {
             text.push_str(&format!("           {}{}\n", escape(label), escape(value)));
@@ -204,7 +207,7 @@ mod tests {
         assert_eq!(
             text.lines().collect::<Vec<_>>(),
             [
-                "critical   Backup failed",
+                "warning    Backup failed (critical)",
                 "           web1/a: a disk is full",
                 "           next: add storage",
                 "           detail: web1/a: write: full",

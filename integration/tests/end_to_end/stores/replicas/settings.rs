@@ -456,7 +456,7 @@ fn deliveries_and_tests_set_and_clear_the_failure_of_a_channel() {
         cluster,
         "status --check",
         FINDINGS,
-        "critical   Alerts do not arrive",
+        "Alerts do not arrive (critical)",
     );
 
     accepted_max.store(usize::MAX, SeqCst);
