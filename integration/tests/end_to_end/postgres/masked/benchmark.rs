@@ -9,7 +9,7 @@ use holdfast_integration::{
         archiving::{AGENT, SOURCE},
     },
 };
-use std::{env, fs, process::Stdio, time::Instant};
+use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path, process::Stdio, time::Instant};
 
 const ROUNDS: usize = 3;
 /// The rows of all tables together. `HOLDFAST_BENCH_ROWS` overrides it.
@@ -36,7 +36,10 @@ struct Samples {
 #[ignore = "a benchmark"]
 fn benchmark_masked_copy() {
     let rows = env::var("HOLDFAST_BENCH_ROWS").map_or(ROWS, |rows| rows.parse().unwrap());
-    let setup = back_up(rows);
+    // Only root may write above the scratch server of a dump, and the server's user must reach it.
+    let base = tempfile::tempdir().unwrap();
+    fs::set_permissions(&base, fs::Permissions::from_mode(0o755)).unwrap();
+    let setup = back_up(rows, &base.path().join("scratch"));
     let (cluster, server) = (&setup.cluster, &setup.server);
     let rules = setup.path("rules.toml");
     fs::write(&rules, include_str!("benchmark/rules.toml")).unwrap();
@@ -79,9 +82,8 @@ fn benchmark_masked_copy() {
 }
 
 /// Fills the database `shop`, and takes a physical backup and a dump of it.
-fn back_up(rows: u64) -> Archiving {
+fn back_up(rows: u64, scratch: &Path) -> Archiving {
     let mut setup = Archiving::start("autovacuum = off");
-    let scratch = setup.path("scratch");
     let connection = setup.server.connection();
     setup.reconfigure(|text| {
         format!("scratch = {scratch:?}\n{text}\n[postgres_dump.dump]\nconnection = '{connection}'\n")
