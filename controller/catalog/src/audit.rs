@@ -20,6 +20,8 @@ use std::collections::BTreeMap;
 pub const READ_ACTION: &str = "content.read";
 /// The action that follows `cluster.init` if the log has the outcome of every backup and test from the start.
 pub const ALL_OUTCOMES: &str = "audit.enable-outcomes";
+/// The action that follows `policy.change`. Its object is `POLICY: SOURCE SOURCE ...`.
+pub const POLICY_SOURCES: &str = "policy.affect";
 /// The number of this catalog's own audit log. Imported logs are numbered from 1.
 pub const OWN_LOG: u32 = 0;
 
@@ -111,6 +113,8 @@ pub enum AuditChange {
     LocalOutcome {
         object: String,
         error: Option<ErrorKind>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_masked_copy: bool,
     },
     /// Records that a secondary store has a snapshot and the source's earlier ones.
     Copied {
@@ -126,6 +130,11 @@ impl AuditChange {
         match self {
             Self::Read { object } => (READ_ACTION, object.clone()),
             Self::LocalRestore { object } => ("restore.local", object.clone()),
+            Self::LocalOutcome {
+                object,
+                is_masked_copy: true,
+                ..
+            } => ("masked-copy.local.finish", object.clone()),
             Self::LocalOutcome { object, .. } => ("restore.local.finish", object.clone()),
             Self::Copied {
                 source,

@@ -75,6 +75,22 @@ fn deliver(cluster: &Cluster, base: &Path, rules: &Path) -> Server {
     staging
 }
 
+fn assert_reports_only_masked_copies(cluster: &Cluster) {
+    let report = cluster.ctl(["audit", "report", "--format", "json"]).ok().json();
+    let total = |kind: &str, outcome: &str| -> u64 {
+        let sources = report["sources"].as_array().unwrap().iter();
+        sources
+            .map(|source| source[kind][outcome].as_u64().unwrap())
+            .sum()
+    };
+    assert!(total("masked_copies", "ok") > 0, "{report}");
+    assert_eq!(
+        total("restores", "ok") + total("restores", "failed"),
+        0,
+        "{report}"
+    );
+}
+
 fn assert_has_no_marker(staging: &Server) {
     staging.execute("CHECKPOINT");
     assert!(!has_marker(staging.data()));
@@ -324,14 +340,19 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
     fs::write(&dumped.rules, RULES).unwrap();
     let view = "CREATE VIEW login AS SELECT 'postgresql://shop:zqmarker@billing/shop' AS url";
     dumped.server.query_in("shop", view);
+    let column = "ALTER TABLE users ADD currency text DEFAULT 'zqmarker-currency'";
+    dumped.server.query_in("shop", column);
     let _ = dumped.cluster.backup(SOURCE).ok();
     let refused = dumped.mask(&into("refused.dump"), &[]);
     assert!(!refused.stderr.contains(MARKER));
-    assert_reports(
-        refused,
-        INVALID,
+    for expected in [
+        "column public.users.currency has no rule",
+        "column currency of table public.users contains a string that has no rule",
         "view public.login contains a string that has no rule",
-    );
+        "--propose-rules",
+    ] {
+        assert_reports(refused.clone(), INVALID, expected);
+    }
     assert!(!path("refused.dump").exists());
 
     let file = into("proposed.toml");
@@ -346,9 +367,11 @@ fn masked_archives_csv_files_and_proposed_rules_are_written() {
         "profile = \"review\"",
         "gold = \"keep\"",
         "\"review\" # view public.login",
+        "\"review\" # column currency of table public.users",
         "\"review\" # trigger public.sessions hook",
     ] {
         assert!(proposed.contains(expected), "{proposed}");
     }
     assert!(!proposed.contains(MARKER), "{proposed}");
+    assert_reports_only_masked_copies(&dumped.cluster);
 }
