@@ -207,16 +207,17 @@ fn controller_recovers_from_a_full_data_directory() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    // A controller that cannot write its Raft log stops rather than continue in an unknown state. It can start again
-    // once there is free space.
-    let reacted = holdfast_integration::wait::poll(holdfast_integration::wait::TIMEOUT, || {
-        let stopped = scenario.cluster.controller().exited().is_some();
-        (stopped || backup.try_wait().unwrap().is_some()).then_some(())
+    // The result depends on which write fails first. The controller stops if it cannot apply an entry, and refuses changes
+    // if it cannot append one. A job whose request still fitted into the log waits for space to record its result.
+    wait::until("the controller to stop or to refuse a change", || {
+        let controller = scenario.cluster.controller();
+        let is_refusal =
+            |line: &String| line.contains("rejected a job update") && line.contains("Raft log is full");
+        let has_reacted = controller.exited().is_some()
+            || backup.try_wait().unwrap().is_some()
+            || controller.lines().iter().any(is_refusal);
+        has_reacted.then_some(())
     });
-    assert!(
-        reacted.is_some(),
-        "a controller without space neither works nor stops"
-    );
     fs::remove_file(&hog).unwrap();
     scenario.cluster.kill_controller();
     scenario.cluster.start_controller(None);
